@@ -1,8 +1,8 @@
 """The interface of a compressor: a pure function from vectors to bytes, and back to an approximation of them.
 
-It compresses one parameter at a time, or a fixed block inside it, never one of DDP's buckets, whose borders move. Leading axes
-are batch, so row r of a simulation is compressed exactly as worker r compresses alone. The first byte of a payload says whether
-all of the input was finite: a quantizer would hide a NaN, and with it a worker that diverges.
+A compressor works on one parameter, or on a fixed block inside it, and never on one of DDP's buckets, whose borders move. Leading
+axes are batch, so row r of a simulation is compressed exactly as worker r compresses alone. The first byte of a payload says
+whether all of the input was finite: a quantizer would hide a NaN, and with it a worker that diverges.
 
 An entry that is exactly zero decodes to exactly zero, so weights that no worker changes stay as they are.
 """
@@ -20,14 +20,14 @@ from disttrain.core.component import ComponentConfig, Registry
 
 @dataclass(frozen=True)
 class Contraction:
-    """E‖C(x) − x‖² ≤ (1 − δ)‖x‖²."""
+    """The error bound of a contractive compressor C: E‖C(x) − x‖² ≤ (1 − δ)‖x‖²."""
 
     delta: float
 
 
 @dataclass(frozen=True)
 class Variance:
-    """E C(x) = x and E‖C(x) − x‖² ≤ ω‖x‖²."""
+    """The error bound of an unbiased compressor C: E C(x) = x and E‖C(x) − x‖² ≤ ω‖x‖²."""
 
     omega: float
 
@@ -39,11 +39,11 @@ class Compressor(ComponentConfig):
     """Turns vectors ``[..., d]`` into payloads whose length depends on ``d`` alone.
 
     A compressor consists of its settings, so it is its own config: ``Int8(block=64)`` in Python, ``{name: int8, block: 64}`` in a
-    file.
+    file. It keeps no state, so a lane's thread and the training loop's may both call it.
     """
 
     is_random: ClassVar[bool] = False
-    """Whether it draws, and needs keys."""
+    """Whether the compressor draws random numbers. ``encode`` then needs ``keys``: a seed for each vector."""
     is_linear: ClassVar[bool] = False
     """Whether payloads could be summed instead of gathered."""
     has_level_zero: ClassVar[bool] = True
@@ -53,7 +53,7 @@ class Compressor(ComponentConfig):
         return f"{self.name}({', '.join(f'{key}={value}' for key, value in self if key != 'name')})"
 
     def bound(self, d: int) -> Bound:
-        """The largest error for vectors of ``d`` entries, up to rounding in float32 and without denormal entries."""
+        """Returns the error bound for vectors of ``d`` entries, up to rounding in float32 and without denormal entries."""
         raise NotImplementedError
 
     @property
@@ -66,7 +66,7 @@ class Compressor(ComponentConfig):
         raise NotImplementedError
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
-        """Compresses floats ``[..., d]`` to uint8 ``[..., payload_bytes(d)]``; if it draws, ``keys`` are int64 ``[...]``."""
+        """Compresses floats ``[..., d]`` to uint8 ``[..., payload_bytes(d)]``; random ones need ``keys``, int64 ``[...]``."""
         raise NotImplementedError
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
@@ -98,7 +98,7 @@ HEADER_BYTES = 1
 
 
 def header(finite: Tensor) -> Tensor:
-    """Headers, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
+    """Returns payload headers, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
     return finite.to(torch.uint8)[..., None]
 
 

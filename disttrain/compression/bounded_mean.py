@@ -1,7 +1,9 @@
-"""A mean of weights that lies between the workers' values. So an entry on which all agree keeps its bits.
+"""Averages models so that each entry lies between the workers' values. An entry on which all agree then keeps its bits.
 
 An all-reduce does not promise that: three thirds of a float, each rounded, need not add up to it. Here every worker averages one
 part, and sees all of its terms. That sends as much as an all-reduce of a vector that is padded to equal parts.
+
+:func:`bounded_mean` and :func:`guarded_mean` are blocking collectives, which all workers must call.
 """
 
 from torch import Tensor
@@ -32,7 +34,7 @@ def guarded_mean(world: World, x: Tensor, header: Header, otherwise: Tensor) -> 
     """Like :func:`bounded_mean`, but an elastic run may leave workers out. If it leaves out all, the result is ``otherwise``."""
     if not world.elastic:
         return bounded_mean(world, x)
-    # Such workers cannot divide work among them. A coordinator rounds far below the last bit of narrower floats.
+    # Elastic workers cannot each average a part. A coordinator rounds far below the last bit of narrower floats.
     message = Message(x.double(), Floats(), header) if world.is_private else Message(x, header=header)
     rows, is_mean, attendance = world.exchange_update(message)
     if not attendance.contributors:

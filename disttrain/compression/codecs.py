@@ -1,4 +1,8 @@
-"""The two forms of a compressed exchange's messages. Both have one parameter after another, in the order of :func:`by_shape`."""
+"""The codecs of a compressed exchange, which describe the layout of its messages to a world: plain floats, or payloads.
+
+A world needs a codec to guard a message, to join it from shards, or to have a coordinator average it. Both layouts have one
+parameter after another, in the order of :func:`by_shape`.
+"""
 
 import math
 from collections.abc import Sequence
@@ -23,7 +27,7 @@ class PackedFloats(Floats):
 
 @dataclass(frozen=True)
 class Encoded(Codec):
-    """A compressor's payloads of the vectors in ``runs``, which are summed in ``dtype``."""
+    """A compressor's payloads, one after another. ``runs`` has the vectors' sizes, and ``dtype`` is the dtype of their sums."""
 
     compressor: Compressor
     runs: Runs
@@ -55,7 +59,7 @@ class Encoded(Codec):
 
 
 def by_shape(units: Sequence[Unit]) -> list[list[int]]:
-    """Groups the numbers of parameters by shape. Their order is that of a message, and so the same on every device."""
+    """Groups the indices of parameters by shape. Their order is the order in a message, and is the same on every device."""
     numbers: dict[tuple[int, ...], list[int]] = {}
     for number, unit in enumerate(units):
         numbers.setdefault(unit.shape, []).append(number)

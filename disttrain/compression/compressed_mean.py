@@ -1,13 +1,15 @@
-"""The workers' mean, compressed, with error feedback: for gradients in every step, or for deltas after a round.
+"""A compressed all-reduce with error feedback: for gradients in every step, or for deltas after a round.
 
-Three independent parts meet in a :class:`CompressedMean`. The feedback adds to a vector what was left out before. The
-exchange lets the compressor encode it, sends the payload, and averages all workers' payloads. Then the feedback keeps what the
-payload left out. Every worker sees the same payloads or means, so the results are bitwise equal on all workers without any
-comparison.
+A :class:`CompressedMean` combines three independent parts: a compressor, a feedback rule, and an exchange of `reducers.py`. First
+the feedback adds to a vector what was left out before. The exchange then encodes the vector, sends the payload, and averages all
+workers' payloads. Last, the feedback keeps what the payload has left out. Every worker sees the same payloads or means, so the
+results are bitwise equal on all workers without any comparison.
 
-Workers may count by their work; see `worlds/weighing.py`. Where vectors are scaled first, an error keeps the weight of its own
-exchange, and nothing is ever lost. Where the work rides with the payload, an error counts with the weight of the exchange that
-sends it. So a weight that changes by Δw moves the sum of all means by Δw times that one error. At a weight of zero, it waits.
+Workers may be weighted by their work, in one of two ways (see `worlds/weighing.py`):
+
+- Vectors are scaled before compression. An error then keeps the weight of its own exchange, and nothing is ever lost.
+- The work is piggybacked on the payload. An error then gets the weight of the exchange that sends it. So a weight that changes by
+  Δw moves the sum of all means by Δw times that one error. At a weight of zero, the error waits.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,7 +41,7 @@ from disttrain.worlds.world import World
 ReducerName = Literal["auto", "gather", "two_phase", "all_reduce"]
 States = dict[str, Tensor]
 CHANGED = 2.0**-100
-"""An error that is lost in every sum but that with zero. It marks an entry that has changed, and may be back where it was."""
+"""A marker in an error, so small that it vanishes in any other sum: the entry has changed before, and so is not frozen."""
 
 
 class Means(NamedTuple):
@@ -53,7 +55,7 @@ class Means(NamedTuple):
 
 
 class FeedbackStates:
-    """The states of error feedback, twice: as they are, and as they will be after the step.
+    """The states of error feedback, double-buffered: as they are, and as they will be after the step.
 
     A step may prove non-finite after parts of it were exchanged. So all new states are written beside the old ones, and the two
     are swapped when every worker's payloads have turned out to be finite. With ``in_place``, no step can be dropped, so one copy
@@ -75,13 +77,13 @@ class FeedbackStates:
         self._next = self.now if in_place else {kind: torch.zeros_like(states) for kind, states in self.now.items()}
 
     def of(self, unit: Unit) -> States:
-        """One parameter's states: views ``[rows, entries]`` by kind."""
+        """Returns one parameter's states: views ``[rows, entries]`` by kind."""
         return self._views(unit, self.now)
 
     def stacked(self, units: Sequence[Unit]) -> tuple[States, States]:
-        """The states now and after the step of parameters of one shape: ``[c, rows, entries]`` by kind.
+        """Returns the present and next states of parameters of one shape: ``[c, rows, entries]`` by kind.
 
-        If there are several, these are copies; :meth:`write` stores the new ones.
+        For several parameters these are copies, and :meth:`write` stores the next states.
         """
         now = self._stacked(units, self.now)
         return now, now if self._next is self.now else self._stacked(units, self._next)
@@ -114,14 +116,22 @@ class FeedbackStates:
 
 
 class CompressedMean:
-    """Averages the vectors of all workers in compressed form. It keeps the states of error feedback."""
+    """Averages the vectors of all workers in compressed form, and keeps the states of error feedback.
+
+    An exchange has two phases. :meth:`exchange_update` communicates, and writes the next states. :meth:`commit` or
+    :meth:`advance` then makes them the present ones. All workers must make the same exchanges in the same order.
+
+    Threads: :meth:`exchange_update` and :meth:`exchange_plainly` block, and usually run in a job on a lane. Local updates commit
+    in the training loop's thread, after they have taken the job's result. Under DDP, ``compressed`` commits in the job of the
+    step's last bucket. There is no lock, so the caller must not change the states while an exchange runs.
+    """
 
     def __init__(self, config: "CompressedMeanConfig") -> None:
         self.compressor, self.mean_compressor, self.reducer_name = config.compressor, config.mean_compressor, config.reducer
         self.feedback = config.feedback.fitted_to(config.compressor)
         self.holds_errors = isinstance(self.feedback, EF14) and not self.compressor.has_level_zero
-        """Whether the error of an entry that a worker no longer changes waits until it does again. Otherwise odd levels would
-        move the entry to and fro for ever. Disable it for exchanges that are to send nothing but errors."""
+        """Whether the error of an entry is held back while the worker does not change that entry. Otherwise a code without a
+        level for zero would move the entry to and fro for ever. Disable it for exchanges that are to send nothing but errors."""
 
     def begin(
         self,
@@ -135,8 +145,8 @@ class CompressedMean:
     ) -> None:
         """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
 
-        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. If ``layout``
-        may have only some of a worker's parameters, ``whole`` has all.
+        With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. In a sharded
+        worker, ``layout`` has only this process's parameters, and ``whole`` has all.
         """
         self.layout, self.world, self.seed = layout, world, seed
         self._whole = whole or layout
@@ -154,18 +164,18 @@ class CompressedMean:
         in_place = not keeps_old and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
         self._estimates = EstimateTracker(world.ids) if self.feedback.means and world.elastic else None
         self.memory = FeedbackStates(layout, sizes, rows, like, in_place)
-        self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # that were committed
+        self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # the number of committed exchanges
         self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
 
     @staticmethod
     def copies_of_errors(world: World) -> int:
-        """A worker that may be left out of an exchange needs its earlier errors until it knows."""
+        """Returns 2 in an elastic run, where a worker needs its old errors until it knows that it was not left out; else 1."""
         return 2 if world.elastic else 1
 
     def exchange_for(self, units: Sequence[Unit], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
-        """Returns the exchange of that name; for ``auto`` the simpler one, unless the other saves bytes."""
+        """Returns the exchange that ``reducer`` names. ``auto`` takes the simplest one, unless two phases save bytes."""
         if isinstance(self.compressor, PowerSGD):
             return self.compressor
         if reducer == "all_reduce" or (reducer == "auto" and self.compressor.is_linear):
@@ -233,13 +243,16 @@ class CompressedMean:
         return Means([means[unit.name] for unit in units], torch.stack(finite).all(), attendance)
 
     def _without_a_mean(self, vectors: Sequence[Tensor], attendance: Attendance) -> Means:
-        """Ends an exchange in which nobody has counted, so that :meth:`advance` changes no state."""
+        """Ends an exchange without contributors, so that :meth:`advance` changes no state."""
         self.memory.keep_kinds(list(self.memory.now))
         return Means([fresh_zeros(x[:1]) for x in vectors], torch.tensor(True, device="cpu"), attendance)
 
     @property
     def _piggybacks_work(self) -> bool:
-        """False for estimates, as EF21 has them, among fixed workers: their mean would be wrong after a change of weights."""
+        """Whether each worker's work is sent with its payload, in place of scaling its vectors first.
+
+        Fixed workers with estimates, as in EF21, always scale: the mean estimate would be wrong after a change of weights.
+        """
         is_gathered = self._is_relayed or isinstance(self.exchange, Gather)
         return self.world.elastic or (is_gathered and not self.feedback.shared)
 
@@ -272,14 +285,14 @@ class CompressedMean:
         self.exchanges += 1
 
     def commit(self, header: Header, attendance: Attendance) -> None:
-        """Commits an exchange with this header, and keeps estimates right if its contributors are not those of the last one."""
+        """Commits an exchange with this header. If its contributors have changed, also resets estimates: see `estimates.py`."""
         if self._estimates is None:
             self.advance(attendance.left_out)
             return
-        is_the_first = not int(self.exchanges)
+        is_first_exchange = not int(self.exchanges)
         absent = sorted({*attendance.left_out, *attendance.weights.idle_rows(header.work)})
         self.advance(absent)
-        for row in self._estimates.stale_after(header.work, attendance, absent, is_the_first):
+        for row in self._estimates.stale_after(header.work, attendance, absent, is_first_exchange):
             self._take_the_shared_estimate(row)
 
     def lose_estimates(self, row: int) -> None:
@@ -294,7 +307,7 @@ class CompressedMean:
             states[own][row] = states[shared][0]
 
     @property
-    def shows_deltas(self) -> bool:
+    def is_decodable_alone(self) -> bool:
         """Whether each worker's message can be decoded alone."""
         return isinstance(self.exchange, Gather | AllReduce)
 
@@ -330,12 +343,12 @@ class CompressedMean:
             fill_(self.memory.of(unit)["error"], ~is_zero(unit.flat(x)), CHANGED)
 
     def forget_errors(self) -> None:
-        """Drops all that this process's workers still owe, but not the knowledge of which entries they have changed."""
+        """Drops the unsent errors of this process's workers, but keeps the marks of the entries that they have changed."""
         for kind in self.local_kinds:
             self.memory.now[kind].ne_(0).mul_(CHANGED if self.holds_errors and kind == "error" else 0.0)
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
-        """Begins with the mean of the states that another number of workers had; the result depends on nothing else of them."""
+        """Resumes with another number of workers: each gets the mean of the ``saved`` states, which is all that matters."""
         for kind in self.feedback.local:
             mean = self.feedback.means.get(kind)
             everybody = torch.stack([each[kind][0] for each in saved]).mean(0) if mean is None else self.memory.now[mean]
@@ -368,14 +381,14 @@ class CompressedMean:
 
 
 def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tensor:
-    """The keys ``[L]`` for one parameter in one exchange, by their numbers; ``workers [L]`` are numbered in the whole run."""
+    """Returns the random keys ``[L]`` for one parameter in one exchange; ``workers [L]`` are numbered in the whole run."""
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
 
 
 ALONE = {"cpu": 2**16}
-"""Parameters with more entries are compressed alone. A copy into a stack would take longer than it saves; not so on a GPU."""
+"""On a CPU, parameters with more entries are compressed alone: copying them into a stack takes longer than it saves."""
 Group = tuple[list[Unit], Tensor]
-"""c parameters of one shape, and their vectors ``[c, L, d]``."""
+"""A list of c parameters of one shape, and their vectors ``[c, L, d]``."""
 
 
 def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
@@ -392,8 +405,8 @@ def alike(units: Sequence[Unit], vectors: Sequence[Tensor]) -> list[Group]:
 def _stackable(numbers: Sequence[int], vectors: Sequence[Tensor]) -> set[int]:
     """Chooses which of these vectors may be copied into stacks.
 
-    On a GPU every stack saves launches. But the copies of all vectors and their states live until the exchange ends. So the
-    smallest vectors are stacked, and no more of them than fill one piece.
+    On a GPU every stack saves kernel launches. But the copies of all vectors and their states live until the exchange ends. So
+    the smallest vectors are stacked, and no more of them than fill one piece.
     """
     like = vectors[0]
     if (most := ALONE.get(like.device.type)) is not None:
@@ -409,7 +422,7 @@ def stack(parts: Sequence[Tensor]) -> Tensor:
 
 
 def _without_resting(changes: Tensor, shape: tuple[int, ...], errors: Tensor) -> Tensor:
-    """Returns the ``errors [c, L, d]``, with zeros where a parameter's ``changes`` show that it is at rest."""
+    """Returns the ``errors [c, L, d]``, with zeros where a parameter's ``changes`` show that an entry is frozen."""
     resting = at_rest(changes, shape)
     if resting is None:
         return errors
@@ -425,7 +438,10 @@ def _hold_back_(errors: Tensor, resting: Tensor, sent: Tensor) -> None:
 
 
 def _without_idle(result: Exchanged, x: Tensor, idle: Sequence[int]) -> Exchanged:
-    """Takes the ``idle`` rows of ``x [c, L, d]`` for sent, in place of their payloads, which have counted for nothing."""
+    """Returns the result for workers of weight zero: the ``idle`` rows of ``x [c, L, d]`` count as sent, not their payloads.
+
+    Their payloads have counted for nothing, so their old errors wait for a later exchange.
+    """
 
     def add_own_(out: Tensor, scale: float) -> None:
         waiting = [out[:, row].add(x[:, row], alpha=scale) for row in idle]
@@ -437,7 +453,7 @@ def _without_idle(result: Exchanged, x: Tensor, idle: Sequence[int]) -> Exchange
 
 
 def _are_used(lane: World, groups: Sequence[Group]) -> dict[str, bool]:
-    """For each parameter, whether its vector had an entry other than zero on any worker."""
+    """Returns for each parameter whether its vector had an entry other than zero on any worker."""
     here = torch.cat([x.ne(0).any(-1) for _, x in groups]).float()
     used: list[bool] = (lane.mean(here.T)[0] > 0).tolist()
     return dict(zip([unit.name for units, _ in groups for unit in units], used, strict=True))

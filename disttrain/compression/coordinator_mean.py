@@ -1,10 +1,12 @@
-"""A coordinator's mean of the sites' payloads, and the recipe by which it reads them.
+"""A coordinator's side of a compressed exchange: it decodes the sites' payloads, averages them, and compresses the mean.
 
-The mean has at least four bits for each entry, and as many as the payloads. What they leave out is added to the fragment's next
-mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one rounding error
-and no agreement. Plain floats are averaged exactly as sites would do it, unless the owner has chosen a mean of `robust_means.py`.
+A :class:`CodecSpec` from a site says how to decode the payloads. In a private run, the coordinator does not trust that spec, and
+checks it by :func:`can_average` before anything is allocated.
 
-Checks a recipe from a site that the coordinator does not trust, before anything is allocated for it.
+The mean has at least four bits for each entry, and at least as many as the payloads. Its compression error is added to the
+fragment's next mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one
+rounding error, but all sites still agree. Plain floats are averaged exactly as sites would do it, unless the owner has chosen a
+mean of `robust_means.py`.
 """
 
 import math
@@ -29,18 +31,18 @@ MEMORY_SHARE = 1 / 4
 """Neither a payload nor its decoded vectors may take more of this host's memory."""
 
 
-def can_average(recipe: CodecSpec, size: int) -> bool:
-    """Returns whether payloads of ``size`` bytes have this recipe, and fit into memory."""
-    decoded = sum(count * max(1, entries) for count, entries in recipe.vectors) * getattr(torch, recipe.dtype).itemsize
+def can_average(spec: CodecSpec, size: int) -> bool:
+    """Returns whether payloads of ``size`` bytes match this codec spec, and fit into memory."""
+    decoded = sum(count * max(1, entries) for count, entries in spec.vectors) * getattr(torch, spec.dtype).itemsize
     if not decoded or max(size, decoded) > MEMORY_SHARE * psutil.virtual_memory().total:
         return False
-    size -= torch.float64.itemsize * recipe.has_work
-    if recipe.compressor is None:
+    size -= torch.float64.itemsize * spec.has_work
+    if spec.compressor is None:
         return bool(size == decoded)
     try:
-        compressor = Compressor.model_validate(recipe.compressor)
-        has_its_mean = Compressor.model_validate(recipe.mean_compressor) == compressor_of_mean(compressor)
-        return has_its_mean and size == sum(count * compressor.payload_bytes(entries) for count, entries in recipe.vectors)
+        compressor = Compressor.model_validate(spec.compressor)
+        has_its_mean = Compressor.model_validate(spec.mean_compressor) == compressor_of_mean(compressor)
+        return has_its_mean and size == sum(count * compressor.payload_bytes(entries) for count, entries in spec.vectors)
     except (ArithmeticError, RuntimeError, TypeError, ValueError):
         return False
 
@@ -51,10 +53,11 @@ MOST_STACKED = 2**22
 """The entries of a mean that are computed at a time, unless one vector has more."""
 
 Runs = Sequence[tuple[int, int]]
-"""So many vectors in a row, of so many entries each."""
+"""The sizes of a message's vectors, run-length encoded as pairs of (number of vectors, entries of each)."""
 
 
 def compressor_of_mean(compressor: Compressor) -> Compressor:
+    """Returns the smallest compressor of ``OF_MEANS`` whose payloads are about as large as those of ``compressor``, or larger."""
     least = 0.9 * compressor.payload_bytes(A_LARGE_VECTOR)  # blocks may differ
     return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
 
@@ -80,21 +83,24 @@ def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Ten
 
 
 class PayloadAverager:
-    """Makes the means of one fragment, on the CPU. Raises a ValueError if it does not know the recipe's compressors."""
+    """Averages the payloads of one fragment, on the CPU. Raises a ValueError if it does not know the spec's compressors.
 
-    def __init__(self, recipe: CodecSpec, config: MeanConfig = PLAIN) -> None:
+    It implements ``Averager`` of `hub/protocol/coordinator.py`. A coordinator calls it from one thread, that of its ``run``.
+    """
+
+    def __init__(self, spec: CodecSpec, config: MeanConfig = PLAIN) -> None:
         self._config, self.is_robust = config, not config.is_plain
-        self._recipe, self._dtype = recipe, getattr(torch, recipe.dtype)
-        configs = recipe.compressor, recipe.mean_compressor
-        self._compressors = None if recipe.compressor is None else [Compressor.model_validate(each) for each in configs]
-        self._runs = [each for run in recipe.vectors for each in _portions(*run)]
+        self._spec, self._dtype = spec, getattr(torch, spec.dtype)
+        configs = spec.compressor, spec.mean_compressor
+        self._compressors = None if spec.compressor is None else [Compressor.model_validate(each) for each in configs]
+        self._runs = [each for run in spec.vectors for each in _portions(*run)]
         self._errors: list[Tensor] = []
         self._next_errors = self._errors
 
     def norm_of(self, payload: Payload) -> float:
         try:
             message = self._rows([payload])[0]
-            return norm_beside_work(self._norm_of, message) if self._recipe.has_work else self._norm_of(message)
+            return norm_beside_work(self._norm_of, message) if self._spec.has_work else self._norm_of(message)
         except IndexError:
             return math.nan
 
@@ -106,7 +112,7 @@ class PayloadAverager:
 
     def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
         rows, work = self._rows(payloads), None
-        if self._recipe.has_work:
+        if self._spec.has_work:
             rows, work = without_work(rows)
         weights = Weights(len(rows)) if work is None else Weights.of(work)
         if not self._config.is_plain:
@@ -118,6 +124,7 @@ class PayloadAverager:
         return mean.flatten().view(torch.uint8).numpy().data, work and self._config.limited(work)
 
     def commit(self) -> None:
+        """Keeps the compression error of the last :meth:`mean`, once that mean is in the round's record."""
         self._errors = self._next_errors
 
     def _plain_means(self, rows: Tensor, weights: Sequence[float] | None) -> Iterator[Tensor]:
@@ -152,7 +159,7 @@ class PayloadAverager:
         of_mean = self._compressors[1]
         payloads, self._next_errors = [], []
         for number, mean in enumerate(means):
-            resting = mean == 0  # there an old error waits, or it would move an entry that no site changes any more
+            resting = mean == 0  # an old error is held back there, or it would move an entry that no site changes
             if self._errors:
                 mean += self._errors[number]
             payloads.append(of_mean.encode(mean.masked_fill(resting, 0)))

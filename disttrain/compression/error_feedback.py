@@ -1,10 +1,12 @@
-"""Error feedback keeps what a payload leaves out, and sends it later. Each rule is a few lines over one parameter's vectors
-``[L, d]``, for the L workers that live in this process. D is the mean of all workers' decoded payloads, which every worker sees.
-States are float32, or float64 for float64 gradients: in bfloat16, sums of small payloads drift by percents within thousands of
-steps.
+"""Error feedback keeps what compression has left out of a payload, and sends it later.
 
-A rule reads the states ``old`` and writes ``new``, never the other way round. They are swapped only when every worker's payloads
-were finite, so a non-finite step leaves no trace.
+Each rule is a few lines over one parameter's vectors ``[L, d]``, for the L workers that live in this process. C is the
+compressor, and D is the mean of all workers' decoded payloads, which every worker sees. States are float32, or float64 for
+float64 gradients: in bfloat16, sums of small payloads drift by percents within thousands of steps.
+
+A rule reads the states ``old`` and writes ``new``, never the other way round. The two are swapped only if every worker's payloads
+were finite, so a non-finite step leaves no trace. :class:`~disttrain.compression.compressed_mean.CompressedMean` owns the states,
+and calls the rules during an exchange, usually on a lane's thread.
 """
 
 from collections.abc import Callable, Mapping
@@ -29,13 +31,13 @@ class Exchanged:
     """The result of exchanging the payloads of c parameters."""
 
     mean: Tensor
-    """D, ``[c, 1, d]``; the receiver may write to it."""
+    """The mean D, ``[c, 1, d]``. The receiver may write to it."""
     finite: Tensor
     """A boolean, equal on all workers: whether everybody's vector was finite."""
     add_own_: Callable[..., None]
     """``add_own_(out, scale=scale)`` adds ``scale ·`` the decoded payloads of this process's own workers to ``out [c, L, d]``."""
     attendance: Attendance | None = None
-    """Who has counted; None stands for all workers, equally."""
+    """The contributors of the mean. None stands for all workers, with equal weights."""
 
 
 class Feedback(ComponentConfig):
@@ -64,7 +66,7 @@ class Feedback(ComponentConfig):
         """Begins from a step in which gradients ``g [L, d]`` were averaged without compression: ``mean [1, d]``."""
 
     def propose(self, g: Tensor, old: State, new: State) -> Tensor:
-        """The vectors to compress, ``[L, d]``; nobody writes to them before :meth:`commit`."""
+        """Returns the vectors to compress, ``[L, d]``. Nobody writes to them before :meth:`commit`."""
         return g
 
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:

@@ -1,12 +1,12 @@
-"""Keeps the estimates of EF21 and EControl right in a run whose workers come and go.
+"""Keeps the estimates of EF21 and EControl consistent in an elastic run, where workers join and leave.
 
 All workers know h, the mean of their own estimates hᵢ, because they add up the means of their payloads. That holds only while the
 same workers count with the same weights. Otherwise h would keep a lost worker's part for ever, and miss the optimum.
 
-So after an exchange in which that has changed, every worker sets hᵢ ← h. Then h is the mean of any workers' estimates, with any
-weights. That one exchange is only about right, and the next few teach each hᵢ again what is particular to its worker.
+So after an exchange with other workers or weights, every worker sets hᵢ ← h. Then h is the mean of any workers' estimates, with
+any weights. That single exchange is only approximate, and the next few teach each hᵢ again what is particular to its worker.
 
-Everybody sees who has counted. A worker whose work has changed, or which has lost its estimate, says so with its payload.
+Every worker sees who has contributed. A worker whose work has changed, or which has lost its estimate, says so with its payload.
 """
 
 import zlib
@@ -19,11 +19,13 @@ from disttrain.worlds.messages import Attendance
 
 
 class EstimateTracker:
-    """Knows for the ``workers [L]`` of this process whether their estimates still add up to the shared one.
+    """Tracks whether the estimates of this process's ``workers [L]`` still add up to the shared estimate.
+
+    ``CompressedMean`` calls :meth:`changed_rows` during an exchange, and :meth:`stale_after` when it commits that exchange.
 
     Attributes:
-        last: float64 ``[L, 3]``: a worker's number + 1 and its work in the last exchange, and a hash of who has counted in it.
-            Zeros if it has not counted itself.
+        last: float64 ``[L, 3]``: a worker's number + 1, its work in the last exchange, and a hash of that exchange's
+            contributors. The row is zero if the worker was not among them.
     """
 
     def __init__(self, workers: Tensor) -> None:
@@ -34,17 +36,19 @@ class EstimateTracker:
         """Returns the rows whose next payloads do not continue their last ones."""
         return tuple(row for row, is_same in enumerate((self.last[:, :2] == self._own(work)).all(1)) if not is_same)
 
-    def stale_after(self, work: Tensor | None, attendance: Attendance, absent: Sequence[int], is_the_first: bool) -> list[int]:
-        """Notes an exchange, and returns the rows that are to take the shared estimate. All are zero before the first."""
+    def stale_after(
+        self, work: Tensor | None, attendance: Attendance, absent: Sequence[int], is_first_exchange: bool
+    ) -> list[int]:
+        """Records an exchange, and returns the rows that must set hᵢ ← h. Before the first exchange, all estimates are zero."""
         if not attendance.contributors:
             return []
-        company = zlib.crc32(repr((list(attendance.contributors), attendance.coordinator)).encode())
+        membership = zlib.crc32(repr((list(attendance.contributors), attendance.coordinator)).encode())
         stale = []
         for row, before in enumerate(self.last[:, 2].tolist()):
-            has_changed = attendance.has_changed_sender or before != company
-            if row in absent or attendance.is_robust or (has_changed and not is_the_first):
+            has_changed = attendance.has_changed_sender or before != membership
+            if row in absent or attendance.is_robust or (has_changed and not is_first_exchange):
                 stale.append(row)
-        self.last[:, :2], self.last[:, 2] = self._own(work), company
+        self.last[:, :2], self.last[:, 2] = self._own(work), membership
         self.last[attendance.left_out] = 0
         return stale
 

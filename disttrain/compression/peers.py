@@ -1,7 +1,7 @@
-"""Brings a worker its peers' models, in a world of fixed workers or in one whose workers come and go.
+"""The transport of gossip: fetches the models of a worker's peers, among fixed workers or in an elastic run.
 
-In the latter, the workers that are there take the places of a topology of their number. So it is always as well connected. Its
-guards measure each model's distance to the mean of the last round's.
+In an elastic run, every worker gathers all models. The workers that are present then form a topology of their own number, so the
+graph is always as well connected. The guards measure each model's distance to the mean of the last round's models.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,6 +18,8 @@ from disttrain.worlds.world import Lane, MixingRound, World
 
 
 class WeightedRound(Protocol):
+    """The part of ``topology.Mixing`` that is needed here. This package must not import the strategies."""
+
     @property
     def senders(self) -> Tensor: ...
     @property
@@ -33,10 +35,13 @@ class Received(NamedTuple):
 
 
 class Peers:
-    """Fixed workers, on a ``lane``. :meth:`receive` and :meth:`merge` run in its jobs. A message has so many ``vectors``.
+    """Exchanges models between fixed workers, on a ``lane``. A message has ``vectors`` vectors of the model's size.
+
+    :meth:`receive` and :meth:`merge` run in the lane's jobs. The other members are for the training loop's thread.
 
     Attributes:
-        common: the last model that all workers have had in common, where guards need it.
+        common: the last model that all workers have had in common, in an elastic run. The loop sets it before the first step, and
+            each job replaces it. Nobody writes into the tensor, so it needs no lock.
     """
 
     def __init__(self, lane: Lane, vectors: int) -> None:
@@ -45,7 +50,7 @@ class Peers:
 
     @staticmethod
     def of(lane: Lane, vectors: int) -> "Peers":
-        return (_ComingAndGoing if lane.elastic else Peers)(lane, vectors)
+        return (_ElasticPeers if lane.elastic else Peers)(lane, vectors)
 
     @property
     def planned(self) -> int:
@@ -53,7 +58,7 @@ class Peers:
         return self._lane.size
 
     @property
-    def awaits_the_start(self) -> bool:
+    def needs_common_model(self) -> bool:
         """Whether :attr:`common` is to be set before the next step. Until then, a checkpoint or a snapshot may be loaded."""
         return False
 
@@ -75,15 +80,15 @@ class Peers:
         return self._lane.with_whole(mean, x).rows
 
 
-class _ComingAndGoing(Peers):
-    """Knows only after a gather who is there, and so who the peers are."""
+class _ElasticPeers(Peers):
+    """The peers in an elastic run. Only the result of a gather says which workers are present, and so who the peers are."""
 
     @property
     def planned(self) -> int:
         return max(2, self._lane.size)  # others may join a single worker
 
     @property
-    def awaits_the_start(self) -> bool:
+    def needs_common_model(self) -> bool:
         return self.common is None
 
     def receive(

@@ -10,8 +10,9 @@ code takes PQᵀ). Where workers' data differ, what cancels in the mean never en
 it, and its error grows by about that much in each step; the estimates of EF21 stay bounded. Vectors, and matrices that would not
 become smaller, are averaged as they are.
 
-Entries that are zero on all workers stay zero. Whole rows and columns show in the factors. Scattered ones do not: a worker that
-has some sends infinity in place of its first factor. All then exchange one bit for each entry of that matrix, and the factor.
+Entries that are zero on all workers stay zero. Whole rows and columns of zeros show in the factors. Scattered zeros do not, so a
+worker that has some sends infinity in place of its first factor. All then exchange one bit for each entry of that matrix, and the
+factor.
 """
 
 from collections.abc import Mapping, Sequence
@@ -41,7 +42,7 @@ from disttrain.worlds.world import World
 class PowerSGD(Compressor, Exchange):
     """Matrices as products of two thin ones, which are all-reduced.
 
-    It is an exchange too: a worker alone has no payload.
+    PowerSGD is its own reducer, because the second factor depends on the mean of the first: a worker alone has no payload.
     """
 
     name: Literal["power_sgd"] = "power_sgd"
@@ -51,7 +52,7 @@ class PowerSGD(Compressor, Exchange):
     shared: ClassVar[tuple[str, ...]] = ("factor",)
 
     def bound(self, d: int) -> Bound:
-        """About rank / √d for a square matrix, in the mean over random factors; the worst factor would see nothing."""
+        """δ is about rank / √d for a square matrix, in the mean over random factors; the worst factor would see nothing."""
         return Contraction(min(1.0, self.rank / sqrt(max(1, d))))
 
     def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
@@ -69,25 +70,25 @@ class PowerSGD(Compressor, Exchange):
         second = sum(each[1] * each[2] for each in factors if each is not None)
         return all_reduce_wire_bytes(4 * first, num_workers) + all_reduce_wire_bytes(4 * second, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
         firsts = [self._first(each) for each in proposals]
         matrices = [number for number, each in enumerate(proposals) if self._factors(each.unit) is not None]
         announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
-        means, attendance = averaged(world, announced, weighing)
+        means, attendance = averaged(world, announced, header)
         exchanged = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # right for vectors
         unchanged: dict[int, Tensor] = {}
         signals = torch.stack([means[number][..., 0].isposinf().any() for number in matrices]).tolist() if matrices else []
         if again := [number for number, signal in zip(matrices, signals, strict=True) if signal]:
-            seconds, latest = averaged(world, [firsts[number] for number in again], weighing)
+            seconds, latest = averaged(world, [firsts[number] for number in again], header)
             attendance = latest.after(attendance)
             for number, mean in zip(again, seconds, strict=True):
                 if attendance.contributors:
                     means[number] = mean
-                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, weighing)
+                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, header)
                     attendance = latest.after(attendance)
         if matrices and attendance.contributors:
             pairs = [self._second(proposals[number], means[number]) for number in matrices]
-            factors, latest = averaged(world, [own for _, own in pairs], weighing)
+            factors, latest = averaged(world, [own for _, own in pairs], header)
             attendance = latest.after(attendance)
             for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
                 proposals[number].new["factor"].copy_(factor)
@@ -96,7 +97,7 @@ class PowerSGD(Compressor, Exchange):
         return [replace(each, attendance=attendance) for each in exchanged]
 
     def _factors(self, unit: Unit) -> tuple[int, int, int] | None:
-        """Rows, columns and rank of a parameter as a matrix; None if it is sent as it is."""
+        """Returns the rows, columns and rank of a parameter as a matrix; None if it is sent as it is."""
         if len(unit.shape) < 2:
             return None
         rows, columns = unit.shape[0], prod(unit.shape[1:])
@@ -104,7 +105,7 @@ class PowerSGD(Compressor, Exchange):
         return (rows, columns, rank) if rank * (rows + columns) < rows * columns else None
 
     def _first(self, each: Proposal) -> Tensor:
-        """MᵢQ of every worker here, flat: ``[c, L, rows · rank]``; or the whole vector ``[c, L, d]`` if it is sent as it is."""
+        """Returns the flat MᵢQ of this process's workers, ``[c, L, rows · rank]``, or ``[c, L, d]`` if it is sent as it is."""
         x, factors = each.x.to(each.sum_dtype), self._factors(each.unit)
         if factors is None:
             return x.clone()
@@ -112,7 +113,7 @@ class PowerSGD(Compressor, Exchange):
         return (x.unflatten(-1, (rows, columns)) @ each.old["factor"].unflatten(-1, (columns, rank))).flatten(-2)
 
     def _second(self, each: Proposal, mean: Tensor) -> tuple[Tensor, Tensor]:
-        """P ``[c, 1, rows, rank]``, and MᵢᵀP of every worker here, flat."""
+        """Returns P ``[c, 1, rows, rank]``, and the flat MᵢᵀP of this process's workers."""
         rows = each.unit.shape[0]
         tall = mean.unflatten(-1, (rows, -1)).nan_to_num()
         moving = tall.ne(0).any(-1, keepdim=True)
@@ -136,7 +137,7 @@ def _announce(each: Proposal, first: Tensor) -> Tensor:
 def _zero_on_all(world: World, x: Tensor, header: Header) -> tuple[Tensor, Attendance]:
     """Finds the entries of ``x [c, L, d]`` that are zero on all workers, ``[c, 1, d]``. Each worker compares one part."""
     bits = pack((x == 0).transpose(0, 1).flatten(1), 1)
-    if world.elastic:  # its workers cannot divide work among them
+    if world.elastic:  # elastic workers cannot each compare a part
         rows, _, attendance = world.exchange_update(Message(bits, header=header._replace(work=None)))
         common_bits = reduce(torch.bitwise_and, rows, torch.full_like(bits[0], 0xFF))[None]
     else:
@@ -147,7 +148,7 @@ def _zero_on_all(world: World, x: Tensor, header: Header) -> tuple[Tensor, Atten
 
 
 def _product(p: Tensor, factor: Tensor, unchanged: Tensor | None) -> Tensor:
-    """PQᵀ of ``[c, 1, rows, rank]`` and ``[c, L, columns · rank]``, flat: ``[c, L, rows · columns]``; 0 where ``unchanged``."""
+    """Returns the flat PQᵀ, from ``p [c, 1, rows, rank]`` and ``factor [c, L, columns · rank]``; 0 where ``unchanged``."""
     whole = product(p, factor.unflatten(-1, (-1, p.shape[-1])).mT).flatten(-2)  # which all workers must compute alike
     return whole if unchanged is None else whole.mul_(~unchanged)
 

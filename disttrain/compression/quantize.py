@@ -51,14 +51,14 @@ class Blockwise(Compressor):
         return getattr(self, "bits", 8)  # a setting of some subclasses
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
-        """Some blocks ``[..., m]``, which begin at entry ``start``, as scales ``[..., blocks]`` and packed integers.
+        """Quantizes some blocks ``[..., m]``, which begin at entry ``start``, to scales ``[..., blocks]`` and packed integers.
 
         Scales must be finite only where all entries are.
         """
         raise NotImplementedError
 
     def expand(self, packed: Tensor, m: int) -> Tensor:
-        """Packed integers as m floats, a fresh tensor ``[..., m]``."""
+        """Unpacks the integers to m floats, a fresh tensor ``[..., m]``."""
         raise NotImplementedError
 
     def payload_bytes(self, d: int) -> int:
@@ -97,14 +97,14 @@ class Blockwise(Compressor):
                 some += row
 
     def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:
-        """The entries ``[..., piece]`` of :meth:`decode`, as a fresh tensor."""
+        """Returns the entries ``[..., piece]`` of :meth:`decode`, as a fresh tensor."""
         blocks, m = self._blocks(piece), piece.stop - piece.start
         scales = payload[..., HEADER_BYTES + SCALE_BYTES * blocks.start : HEADER_BYTES + SCALE_BYTES * blocks.stop]
         steps = nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
         return self.scaled(payload[..., self._bytes(d, piece)], steps, m)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
-        """Packed integers times their blocks' ``steps [..., blocks]``: a fresh tensor ``[..., m]``."""
+        """Returns the packed integers times their blocks' ``steps [..., blocks]``: a fresh tensor ``[..., m]``."""
         values = self.expand(packed, m)
         whole, tail = divmod(m, self.block)
         if whole:
@@ -114,7 +114,7 @@ class Blockwise(Compressor):
         return values
 
     def blocks_of(self, x: Tensor, start: int) -> Tensor:
-        """``[..., m]``, which begins at entry ``start``, as float32 ``[..., blocks, block]``, zeros after the end.
+        """Reshapes ``x [..., m]``, which begins at entry ``start``, to float32 ``[..., blocks, block]``, padded with zeros.
 
         A vector shorter than a block stays so: thousands of simulated workers' parts of a few entries would fill the memory.
         """
@@ -200,7 +200,7 @@ class OddLevels(Blockwise):
     has_level_zero: ClassVar[bool] = False
 
     def odd(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
-        """As :meth:`quantize`, but the integers are not packed, and zeros count as positive."""
+        """Quantizes as :meth:`quantize` does, but the integers are not packed, and zeros count as positive."""
         raise NotImplementedError
 
     def quantize(self, x: Tensor, keys: Tensor | None, start: int) -> tuple[Tensor, Tensor]:
@@ -238,7 +238,7 @@ class OddLevels(Blockwise):
 
 
 def _in_blocks(x: Tensor, width: int) -> Tensor:
-    """``[..., m]`` as ``[..., blocks, width]``, with zeros after the end."""
+    """Reshapes ``[..., m]`` to ``[..., blocks, width]``, padded with zeros."""
     missing = -x.shape[-1] % width
     blocks: Tensor = (F.pad(x, (0, missing)) if missing else x.contiguous()).unflatten(-1, (-1, width))
     return blocks
@@ -300,7 +300,7 @@ class ScaledSign(OddLevels):
         return float(torch.linalg.vector_norm(nan_unless_finite(scales, payload) * self._lengths(d, scales.device).sqrt()))
 
     def _is_for_kernels(self, out: Tensor, payloads: Tensor) -> bool:
-        """Compiled loops check no bounds, so whatever else comes is left to torch."""
+        """Whether the compiled loops can take these tensors. They check no bounds, so anything unusual is left to torch."""
         is_plain = is_on_cpu(payloads) and payloads.dtype == torch.uint8 and payloads.stride(-1) == 1
         return is_plain and payloads.shape[-1] == self.payload_bytes(out.shape[-1]) and sign_kernels.serve(out, self.block)
 
@@ -340,7 +340,7 @@ class LowBit(OddLevels):
         return scales, torch.where(is_at_least(x, 0), half + steps, half - 1 - steps)
 
     def bound(self, d: int) -> Bound:
-        """At worst that of signs. Normally distributed entries have δ = 0.88 with two bits, and 0.99 with four."""
+        """The worst case is that of signs. Normally distributed entries have δ = 0.88 with two bits, and 0.99 with four."""
         return ScaledSign(block=self.block).bound(d)
 
 
@@ -351,7 +351,7 @@ def odd_integers(packed: Tensor, m: int, bits: int) -> Tensor:
 
 
 def needed(keys: Tensor | None, compressor: Compressor) -> Tensor:
-    """Returns the keys, without which a compressor that draws cannot work."""
+    """Returns the keys, without which a compressor that draws random numbers cannot work."""
     if keys is None:
         raise ValueError(f"{type(compressor).__name__} draws: give it keys, int64 and one for each vector")
     return keys

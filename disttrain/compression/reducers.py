@@ -1,8 +1,10 @@
-"""The reducers, which turn the workers' payloads into one mean.
+"""The reducers: collectives that turn the workers' payloads into one mean.
 
-They gather payloads, average them in two phases, or all-reduce them. All parameters of a bucket travel in one message,
-but each is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked, ``[c, ...]``, and
-compressed by the same kernels.
+They gather payloads, average them in two phases, or all-reduce them. All parameters of a bucket travel in one message, but each
+is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked, ``[c, ...]``, and compressed by
+the same kernels.
+
+``Exchange.run`` blocks, in the thread that called ``CompressedMean.exchange_update``. That is usually a lane's thread.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,15 +36,15 @@ class Proposal:
 
     unit: Unit
     x: Tensor
-    """``[c, L, d]``."""
+    """The vectors to compress, ``[c, L, d]``. ``old`` and ``new`` are their present and next states."""
     old: State
     new: State
     keys: Tensor | None = None
-    """int64 ``[c, L]``, for a compressor that draws."""
+    """int64 ``[c, L]``, for a compressor that draws random numbers."""
     into: Tensor | None = None
     """Zeros ``[c, 1, d]`` to which the mean may be written. It saves memory if the parameter is large."""
     hold_back: Callable[[Tensor], Tensor] | None = None
-    """Turns ``x`` into a copy without the entries that are to wait."""
+    """Turns ``x`` into a copy in which frozen entries are zero, so that their errors are not sent."""
 
     def to_send(self) -> Tensor:
         """Returns the vectors to encode. They may be a copy, which is made only now, so that not all need memory at once."""
@@ -55,12 +57,13 @@ class Proposal:
 
 
 class Exchange:
-    """Turns proposals into means; may have states of its own, declared like those of a feedback."""
+    """The base of reducers, which turn proposals into means. ``local`` and ``shared`` name its states, as in a feedback rule."""
 
     local: ClassVar[tuple[str, ...]] = ()
     shared: ClassVar[tuple[str, ...]] = ()
 
     def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
+        """Returns the number of entries in each of the reducer's states, for one parameter."""
         return {}
 
     def start(self, number: int, state: Mapping[str, Tensor], seed: int) -> None:
@@ -69,8 +72,8 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterable[Exchanged]:
-        """Averages the proposals, of the same parameters on all workers. ``weighing`` is the header of each message."""
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterable[Exchanged]:
+        """Averages the proposals. All workers must call it for the same parameters. ``header`` is sent with each message."""
         raise NotImplementedError
 
 
@@ -87,17 +90,17 @@ class Gather(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
         payloads = [self.compressor.encode(each.to_send(), each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
         codec = Encoded(self.compressor, [(len(each.x), each.unit.numel) for each in proposals], proposals[0].sum_dtype)
-        rows, is_mean, attendance = world.exchange_update(Message(message, codec, weighing))
+        rows, is_mean, attendance = world.exchange_update(Message(message, codec, header))
         codec, shares = codec.of_the_mean if is_mean else codec, attendance.weights.shares
         weights = () if is_mean or shares is None else (shares,)  # a user's compressor may know nothing of them
-        # ``own`` need not be among what is heard: a round of an elastic run may close without it.
+        # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
         for each, own, received in zip(proposals, payloads, codec.split(rows), strict=True):
             mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
             if attendance.contributors:
@@ -130,13 +133,13 @@ class TwoPhase(Exchange):
         part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
-        assert weighing.work is None, "vectors are scaled before two phases"
-        firsts = [self._for_servers(each, world.size) for each in proposals]
-        parts = zip(proposals, taken_apart(world.transpose(as_message(firsts)), firsts), strict=True)
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
+        assert header.work is None, "vectors are scaled before two phases"
+        to_servers = [self._for_servers(each, world.size) for each in proposals]
+        parts = zip(proposals, taken_apart(world.transpose(as_message(to_servers)), to_servers), strict=True)
         means = [self._as_server(each, part, world) for each, part in parts]
         everybodys = taken_apart(world.gather(as_message(means))[0], means)
-        for each, own, received in zip(proposals, firsts, everybodys, strict=True):  # heard: [c, size, bytes]
+        for each, own, received in zip(proposals, to_servers, everybodys, strict=True):  # [c, size, bytes]
             mean = self.mean_compressor.decode(received, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
             yield Exchanged(mean.to(each.sum_dtype), is_finite(received).all(), partial(self._add_own_, own))
 
@@ -149,7 +152,7 @@ class TwoPhase(Exchange):
         part = part_of(each.unit, world.size)
         mean = each.x.new_zeros(*each.x.shape[:2], part, dtype=each.sum_dtype)
         self.compressor.add_decoded_mean_(mean, received)
-        # Where no worker has sent anything, an old error waits: odd levels would move that entry to and fro for ever.
+        # An old error is held back where no worker has sent anything: odd levels would move that entry to and fro for ever.
         resting = mean == 0 if self.remembers and isinstance(self.compressor, OddLevels) else None
         if self.remembers:
             mean += each.old[SERVER_ERROR]
@@ -171,7 +174,7 @@ class TwoPhase(Exchange):
 
 
 def _filling(compressor: Compressor) -> float:
-    """The value after a parameter's end. A zero would get a code of its own from some compressors, at the cost of the others."""
+    """Returns the padding after a parameter's end. A zero would cost precision in compressors that code zeros specially."""
     return 0.0 if compressor.has_level_zero else TINY
 
 
@@ -181,9 +184,9 @@ class AllReduce(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
         own = [each.to_send().to(each.sum_dtype, copy=True) for each in proposals]
-        means, attendance = averaged(world, own, weighing)
+        means, attendance = averaged(world, own, header)
         return [as_sent(mean, each, attendance) for mean, each in zip(means, own, strict=True)]
 
 
@@ -194,6 +197,7 @@ def averaged(world: World, parts: Sequence[Tensor], header: Header) -> tuple[lis
 
 
 def as_sent(mean: Tensor, own: Tensor, attendance: Attendance | None = None) -> Exchanged:
+    """Returns the result of an uncompressed exchange, in which the payload is exactly the vector ``own``."""
     return Exchanged(mean, mean.isfinite().all(), lambda out, scale: out.add_(own, alpha=scale), attendance)
 
 
@@ -209,7 +213,7 @@ def taken_apart(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
 
 
 def part_of(unit: Unit, num_workers: int) -> int:
-    """Entries of the part of a parameter that one worker averages in two phases."""
+    """Returns the entries in the part of a parameter that one worker averages in two phases."""
     return -(-unit.numel // num_workers)
 
 

@@ -1,6 +1,4 @@
-"""The mean that a run's owner has chosen. It stands in the store, so a spare or restarted coordinator cannot forget it.
-
-Means that one broken site cannot spoil, and the limit on the weight that a site may claim.
+"""Robust aggregation for a coordinator: means that one broken site cannot spoil, and a limit on the weight that a site claims.
 
 ::
 
@@ -8,8 +6,11 @@ Means that one broken site cannot spoil, and the limit on the weight that a site
     clipped   Σ w_i min(1, median ‖Δ‖ / ‖Δ_i‖) Δ_i / Σ w_i
     trimmed   in each entry, the weighted mean without the k largest and the k smallest values
 
-The trimmed mean is that of "Byzantine-Robust Distributed Learning" (arXiv 1803.01498), which has no weights. Medians and
-trimming count sites here, and not their weights, since a weight is only a claim. Sites of weight 0 count for nothing at all.
+The trimmed mean is that of "Byzantine-Robust Distributed Learning" (arXiv 1803.01498), which has no weights. Medians and trimming
+count sites here, and not their weights, since a weight is only a claim. Sites of weight 0 count for nothing at all.
+
+The run's owner chooses the mean. :class:`OwnersMean` keeps that choice in the store, so that a spare or restarted coordinator
+cannot forget it.
 """
 
 import math
@@ -31,7 +32,7 @@ from disttrain.hub.protocol.run_state import RunState
 LEAST_SITES = 5
 DEFAULT_TRIM = 0.2
 DEFAULT_MAX_WEIGHT = 3.0
-"""With it, one site has less than half of the weight beside four equal ones."""
+"""With this limit, one site has less than half of the weight among four other, equal sites."""
 MOST_SORTED = 2**20
 """The numbers that are sorted at a time."""
 
@@ -72,7 +73,7 @@ class MeanConfig(Config):
         return self.max_weight or (None if self.rule == "plain" else DEFAULT_MAX_WEIGHT)
 
     def shortfall(self, num_sites: int) -> str:
-        """Says that so many sites are too few, or is empty. The caller must refuse or tell: :meth:`mean` takes any number."""
+        """Returns a message if so many sites are too few, or else "". The caller must act: :meth:`mean` takes any number."""
         if num_sites >= self.least_sites:
             return ""
         return f"the {self.rule} mean needs {self.least_sites} sites to outvote a broken one, and has {num_sites}"
@@ -87,7 +88,7 @@ class MeanConfig(Config):
     def mean(self, rows: Tensor, weights: Sequence[float], norms: Sequence[float] | None = None) -> Tensor:
         """Averages ``rows [n, d]`` to ``[d]``. It limits the ``weights``; rows of weight 0 need not be finite.
 
-        If the rows are parts of longer vectors, ``norms`` has the lengths of those.
+        If the rows are parts of longer vectors, ``norms`` has the norms of the whole vectors.
         """
         weights = self.limited(weights)
         if not (counted := [site for site, weight in enumerate(weights) if weight]):
@@ -144,7 +145,10 @@ PREFIX = "averaging/"
 
 
 class OwnersMean:
-    """Stores the ``given`` mean, if any, and warns whenever the run's mean cannot protect it."""
+    """Keeps the owner's choice of mean in the store, and warns whenever that mean cannot protect the run.
+
+    A ``given`` mean replaces the stored one. Only the thread that runs the coordinator calls this class.
+    """
 
     def __init__(self, run_state: RunState, given: MeanConfig | None) -> None:
         own = run_state.connection
@@ -166,7 +170,7 @@ class OwnersMean:
         return config
 
     def note(self, record: Record) -> None:
-        """Tells when rounds begin or cease to have too few sites."""
+        """Logs when rounds begin or cease to have too few sites."""
         if record.mean is None:
             return
         num_sites = sum(map(bool, record.mean.work or ())) or len(record.contributions)

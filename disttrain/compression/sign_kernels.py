@@ -1,7 +1,9 @@
-"""Compiled loops for long vectors of signs on a CPU. They are optional: torch gives the same bits, in more time.
+"""C kernels that encode and decode long vectors of signs on a CPU. They are optional: torch gives the same bits, in more time.
 
 A process compiles `sign_kernels.c` when it first meets a long vector, with the system's C compiler, in less than a second. The
-library is not kept, because hosts with unlike processors may share a home folder.
+library is not kept, because hosts with different processors may share a home folder.
+
+The kernels keep no state, so any thread may call them. Compiling happens in the first caller's thread, usually a lane's.
 """
 
 import ctypes
@@ -26,7 +28,7 @@ LEAST_ENTRIES = 2**17
 SOURCE = Path(__file__).with_suffix(".c")
 COMPILER = ("cc", "-O3", "-march=native", "-ffp-contract=off", "-shared", "-fPIC")
 """Contraction would round a product and a sum once, where torch rounds twice."""
-PATIENCE_SECONDS = 60
+COMPILE_TIMEOUT_SECONDS = 60
 
 
 @cache
@@ -37,10 +39,10 @@ def library() -> ctypes.CDLL | None:
     try:
         with tempfile.TemporaryDirectory(prefix="disttrain-", ignore_cleanup_errors=True) as folder:
             path = f"{folder}/sign_kernels.so"
-            subprocess.run([*COMPILER, SOURCE, "-o", path], check=True, capture_output=True, timeout=PATIENCE_SECONDS)
+            subprocess.run([*COMPILER, SOURCE, "-o", path], check=True, capture_output=True, timeout=COMPILE_TIMEOUT_SECONDS)
             loaded = ctypes.CDLL(path)
     except (OSError, subprocess.SubprocessError) as error:
-        logger.info(f"signs take longer to code on this host, with the same result: {_cure(error)} ({error})")
+        logger.info(f"signs take longer to code on this host, with the same result: {_advice_for(error)} ({error})")
         return None
     loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]
     loaded.add_decoded.restype = None
@@ -48,7 +50,7 @@ def library() -> ctypes.CDLL | None:
     return loaded
 
 
-def _cure(error: Exception) -> str:
+def _advice_for(error: Exception) -> str:
     if isinstance(error, subprocess.TimeoutExpired):
         return "the compiler took too long, and the next start tries again"
     if isinstance(error, subprocess.CalledProcessError) or getattr(error, "filename", None) == COMPILER[0]:
@@ -57,7 +59,7 @@ def _cure(error: Exception) -> str:
 
 
 def serve(x: Tensor, block: int) -> bool:
-    """Whether the loops are there for vectors ``x [..., d]`` in blocks of this size."""
+    """Whether the kernels are available for vectors ``x [..., d]`` in blocks of this size."""
     fits = x.shape[-1] >= max(LEAST_ENTRIES, block) and x.dtype == torch.float32 and x.stride(-1) == 1 and block % 8 == 0
     return fits and is_on_cpu(x) and library() is not None
 

@@ -1,7 +1,7 @@
 """Sparsifiers: they keep the largest entries of a vector, the largest of each block, or randomly drawn ones.
 
 The kept entries are a vector themselves, which another compressor encodes. A payload is that compressor's payload, which begins
-with the header, followed by the entries' places.
+with the header, followed by the entries' *places*, that is, their indices.
 
 **Places** are sent in ascending order, by the code of Elias ("Efficient Storage and Retrieval by Content and Address of Static
 Files", Journal of the ACM 1974) and Fano. The low bits of a place, which are nearly random, are sent as they are. The high bits
@@ -79,11 +79,11 @@ class Sparsifier(Compressor):
         return min(d, max(1, round(self.ratio * d)))
 
     def select(self, x: Tensor) -> Tensor:
-        """The places of the kept entries of ``[..., d]`` in ascending order, int64 ``[..., kept(d)]``."""
+        """Returns the places of the kept entries of ``[..., d]`` in ascending order, int64 ``[..., kept(d)]``."""
         raise NotImplementedError
 
     def keep(self, x: Tensor, keys: Tensor | None) -> tuple[Tensor, Tensor]:
-        """The kept entries ``[..., kept(d)]`` of ``[..., d]``, and their encoded places ``[..., places_bytes(d)]``."""
+        """Returns the kept entries ``[..., kept(d)]`` of ``[..., d]``, and their encoded places ``[..., places_bytes(d)]``."""
         places = self.select(x)
         return x.gather(-1, places), encode_places(places, x.shape[-1])
 
@@ -91,11 +91,11 @@ class Sparsifier(Compressor):
         return packed_bytes(sum(_places_bits(self.kept(d), d)), 1)
 
     def places(self, part: Tensor, d: int) -> Tensor:
-        """The decoded places, int64 ``[..., kept(d)]``, all different."""
+        """Returns the decoded places, int64 ``[..., kept(d)]``, all different."""
         return decode_places(part, self.kept(d), d)
 
     def kept_bound(self, d: int) -> Bound:
-        """The bound with exact values."""
+        """Returns the error bound if the kept values were sent exactly."""
         return Contraction(self.kept(d) / d if d else 1.0)
 
     def payload_bytes(self, d: int) -> int:
@@ -173,7 +173,7 @@ class BlockTopK(Sparsifier):
 
     @property
     def k(self) -> int:
-        """Entries kept of a block, and of a last, shorter block as many if it has them."""
+        """The entries that each block keeps. A shorter last block keeps as many, if it has them."""
         return max(1, round(self.ratio * self.block))
 
     @property
@@ -240,7 +240,7 @@ class RandK(Sparsifier):
 
 
 def _likely_draws(key: Tensor, d: int, k: int) -> tuple[Tensor, Tensor]:
-    """The largest of d random numbers, at least k of them, and their places: topk is faster on these than on all d."""
+    """Returns at least k of the largest of d random numbers, and their places. topk is faster on these than on all d."""
     expected = min(d, k + 8 * math.sqrt(k) + 16)  # fewer than k would be eight standard deviations off
     while True:
         least = 2**63 - int(2**63 * (expected / d))
@@ -256,7 +256,7 @@ def _likely_draws(key: Tensor, d: int, k: int) -> tuple[Tensor, Tensor]:
 
 
 def _largest(x: Tensor, k: int) -> Tensor:
-    """The places of the k entries of largest magnitude of ``[..., c]``, in ascending order: ``[..., k]``."""
+    """Returns the places of the k entries of largest magnitude of ``[..., c]``, in ascending order: ``[..., k]``."""
     magnitudes = x.abs()
     if k == 1:  # a maximum is faster; NaN is one, too
         return magnitudes.max(dim=-1, keepdim=True).indices if x.numel() else x.new_empty(*x.shape[:-1], 1, dtype=torch.int64)
@@ -264,7 +264,7 @@ def _largest(x: Tensor, k: int) -> Tensor:
 
 
 def _places_bits(k: int, d: int) -> tuple[int, int]:
-    """The bits of k places below d: those of the low parts, and those of the high parts."""
+    """Returns the bits that k places below d need: for their low parts, and for their high parts."""
     low = _low_bits(k, d)
     return k * low, k + (d >> low)
 

@@ -1,4 +1,4 @@
-"""Sweeps over long vectors, at about the speed of memory. Each gives the bits of the plain torch expression that it names.
+"""Fast passes over long vectors, at about memory bandwidth. Each equals the torch expression in its docstring, bitwise.
 
 Three things make torch slow here on a CPU. Its comparisons and masked writes handle one entry at a time, where numpy's are seven
 times as fast. An operation on mixed dtypes first converts whole operands. And the system maps a large new tensor in small pages,
@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 
 PIECES = {"cpu": 2**19}
-"""Entries of a piece, of all rows together: two megabytes in float32."""
+"""The entries of all rows in a *piece*, the chunk that is processed at a time. On a CPU that is two megabytes in float32."""
 OTHER_PIECES = 2**25
-"""The same for other devices, where only the temporaries' size matters."""
+"""The entries in a piece on other devices, where only the temporaries' size matters."""
 LARGE_BYTES = 4 << 20
 """From this size on, numpy asks Linux for huge pages."""
 ALIGNMENT_BYTES = 64
-"""As torch has it. Matrix products may round differently at other addresses."""
+"""The alignment of torch's own allocations. Matrix products may round differently at other addresses."""
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
 
@@ -98,7 +98,7 @@ def all_along(mask: Tensor) -> Tensor:
 
 
 def may_be_any(mask: Tensor) -> bool:
-    """Whether any entry is true. On a GPU the answer is yes without looking, because the host would have to wait."""
+    """Whether any entry is true. On a GPU the answer is always yes, because the host would have to wait."""
     return not is_on_cpu(mask) or bool(mask.numpy().any())
 
 

@@ -1,4 +1,4 @@
-"""Exact zeros in codes that have no level for zero, within the same number of bytes.
+"""Keeps exact zeros in quantizers that have no level for zero, such as signs, without sending more bytes.
 
 A zero says that a worker has not changed an entry: a frozen row, a pruned weight, a token that it has never seen. Signs and odd
 levels would move such an entry by the size of its neighbours. So a block that has zeros beside other entries gets another code,
@@ -74,7 +74,7 @@ def _stronger_half(blocks: Tensor, lengths: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _has_room(lengths: Tensor, width: int) -> Tensor:
-    """Which entries of a half have their two bits inside the block: booleans ``[blocks, width // 2]``."""
+    """Returns which entries of a half have their two bits inside the block: booleans ``[blocks, width // 2]``."""
     return torch.arange(width // 2, device=lengths.device) < lengths[:, None] // 2
 
 
@@ -89,9 +89,9 @@ def _rounded(blocks: Tensor, bits: int) -> tuple[Tensor, Tensor]:
 
 
 def at_rest(changes: Tensor, shape: tuple[int, ...]) -> Tensor | None:
-    """Finds the entries of a parameter's ``changes [..., d]`` that are zero, and not by chance: whole rows, or many.
+    """Returns a mask of a parameter's frozen entries, or None if there surely are none.
 
-    Returns None if there surely are none.
+    An entry is frozen if its ``changes [..., d]`` are zero, and not by chance: its whole row is zero, or many entries are.
     """
     least, row_length = max(2, LEAST_SHARE * changes.shape[-1]), prod(shape[1:])
     if is_on_cpu(changes) and num_zeros(changes) < (min(least, row_length) if row_length > 1 else least):

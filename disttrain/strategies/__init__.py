@@ -1,7 +1,11 @@
-"""Strategies: the messages that workers exchange, and when.
+"""Strategies are the communication algorithms: they decide what workers exchange, and when.
 
-Those that average gradients in every step are in ``every_step.py``. ``local_updates/`` has those that exchange models after many
-steps, and ``gossip/`` those whose workers hear from a few peers. Every strategy needs an import below.
+Begin with `base.py`, which has the interface and says which thread calls what. `every_step.py` then averages gradients as DDP
+does. `local_updates/` exchanges deltas after many local steps, as DiLoCo does. `thin_link/` adds one-bit compression and overlap
+to local updates, and `auto/` chooses its settings from measurements. `gossip/` averages with a few peers, which `topology/`
+names.
+
+A strategy is registered when its module is imported, so every strategy needs an import below.
 """
 
 from disttrain.strategies.auto.strategy import AutoConfig

@@ -1,4 +1,7 @@
-"""Gives a strategy whose config says ``runs_anywhere`` the world in which its plain ``mean`` works in every kind of run."""
+"""Supports ``runs_anywhere = True``, with which a user's strategy also works in elastic, private and sharded runs.
+
+Such a strategy only calls ``world.mean``. It gets a wrapped world, which turns each of these calls into a guarded update.
+"""
 
 import torch
 

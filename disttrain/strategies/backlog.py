@@ -1,14 +1,15 @@
-"""Counts the steps that have not reached the anchor yet, for workers that train on while rounds are late.
+"""Counts the steps that have not reached the anchor yet, for workers that keep training while rounds are late.
 
-Such a worker has two counts. Its *steps* are its loop's. The *ticks* are the steps of the strategy's timetable, which all workers
-go through alike. A tick follows each step, unless it needs a mean that is late. Three rules follow from the two counts:
+Such a worker has two counters. Its *steps* are the steps of its training loop. The *ticks* are the steps of the strategy's
+timetable, which are the same for all workers. A tick follows each step, unless the tick needs a mean that is late. Three rules
+follow from the two counters:
 
-- A delta weighs by its steps for each tick.
-- A *long* delta, with the steps of several rounds, gets a plain outer step.
-- A worker with a long delta that is left out stays *apart*: its model does not follow the anchor. The others learn much the same
-  meanwhile, so the two models are averaged when it is back. A short delta is kept on top of the anchor.
+- A delta is weighted by its number of steps per tick.
+- A *long* delta, which has the steps of several rounds, gets a plain outer step: no outer learning rate, and no momentum.
+- A worker whose long delta is left out of a round stays *apart*: its model does not follow the anchor. The others learn much the
+  same meanwhile, so the two models are averaged when the worker is back. A short delta is kept on top of the anchor.
 
-`docs/explanations/late_rounds.md` has the measurements.
+Only the training loop's thread uses this module. `docs/explanations/late_rounds.md` has the measurements.
 """
 
 from collections.abc import Sequence
@@ -23,9 +24,9 @@ class Claim(NamedTuple):
     """One worker's description of its delta."""
 
     share: float
-    """A factor for its work; 1 if nothing was late."""
+    """A factor for the worker's weight in the mean: its steps per tick. It is 1 if nothing was late."""
     span: int
-    """The steps by which an absence may have taken its model from the anchor. The guards allow for them."""
+    """The steps by which an absence may have taken the worker's model from the anchor. The guards allow for these steps."""
     is_long: bool
 
 
@@ -39,7 +40,7 @@ class _Account:
     """The tick of the last delta that has landed or was left out."""
     sent_at: int
     steps: int = 0
-    """Since ``counted_at``."""
+    """The worker's steps since ``counted_at``, which the anchor lacks."""
     sent_steps: int = 0
     share: float = 1.0
     span: int = 0
@@ -69,7 +70,7 @@ class Backlog:
     """The accounts of the workers that live in this process, by row and fragment.
 
     Attributes:
-        late: the steps of this process less the ticks.
+        late: the steps of this process, minus the ticks.
     """
 
     def __init__(self, num_rows: int, num_fragments: int) -> None:
@@ -87,7 +88,7 @@ class Backlog:
     # --- a round -----------------------------------------------------------------------------------------------------
 
     def claims(self, fragment: int, tick: int, period: int) -> list[Claim]:
-        """Closes a fragment's round."""
+        """Closes a fragment's round, and describes each worker's delta."""
         return [accounts[fragment].claim(tick, period) for accounts in self.rows]
 
     def note_arrival(self, fragment: int, left_out: Sequence[int]) -> None:
@@ -95,7 +96,7 @@ class Backlog:
             accounts[fragment].is_left_out = row in left_out
 
     def land(self, fragment: int, period: int) -> tuple[list[int], list[int]]:
-        """Returns the rows that the mean has left out, and those of them that stay apart."""
+        """Notes that a fragment's mean lands. Returns the rows that it has left out, and those of them that stay apart."""
         accounts = [each[fragment] for each in self.rows]
         for account in accounts:
             account.land(period)

@@ -1,8 +1,10 @@
-"""The interface of a strategy: the messages that workers exchange, and when.
+"""The interface of a strategy, which decides what workers exchange, and when.
 
-A strategy is written over vectors ``[L, d]``, where ``L`` workers live in this process. It reaches the other workers only through
-its :class:`~disttrain.worlds.World`. It knows neither DDP nor processes: ``driver/`` runs it in a real training loop.
-By default nothing is communicated, which is the strategy ``local``.
+A strategy works on flat parameter vectors ``[L, d]``. ``L`` workers live in this process: one under torchrun, and all in the
+simulator. A strategy reaches the other workers only through its :class:`~disttrain.worlds.World`. It knows neither DDP nor
+processes: the *driver*, in `driver/`, calls it from a real training loop.
+
+The base class communicates nothing, and is the strategy ``local``.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,15 +23,27 @@ from disttrain.worlds.world import World
 
 
 class Strategy:
-    """One worker's side of an algorithm; a subclass overrides what it needs.
+    """One worker's side of a communication algorithm. A subclass overrides what it needs.
 
-    The driver calls ``begin`` once. In every step it calls ``reduce`` during backward, then ``before_step``, and unless that
-    returns False, the optimizer's step and ``after_step``. At the end it calls ``finish``. `roles.py` has what only
-    some strategies add: rounds that overlap, rounds that may be late, and steps without gradients.
+    The driver calls ``begin`` once. In every step it calls ``reduce`` during backward, and then ``before_step``. Unless that
+    returns False, the optimizer's step and ``after_step`` follow. At the end the driver calls ``finish``. `roles.py` has what
+    only some strategies add: rounds that overlap with steps, rounds that may be late, and steps without gradients.
+
+    Threads: every method runs in the training loop's thread, except ``reduce`` and the jobs that the strategy passes to
+    ``lane.start``. A lane runs its jobs in order on a background thread, or at once in the caller's thread in the simulator and
+    over nccl. Strategies have no locks. Instead, a job's arguments are *lent*: nobody writes to them until the loop has taken the
+    job's result. All workers must start the same exchanges in the same order, and so must all processes of a sharded worker.
+
+    Args:
+        config: the :class:`StrategyConfig` that has built this strategy, if any.
+
+    Attributes:
+        x: the live parameters ``[L, d]``. The strategy changes them in place.
+        world: the workers, and the collectives between them.
     """
 
     averages_gradients: bool = False
-    """Whether torch averages the gradients. A strategy that does something else with them overrides ``reduce``."""
+    """Whether torch's own all-reduce averages the gradients. A strategy with another reduction overrides ``reduce``."""
     replicated: bool = False
     """Whether parameters and optimizer state are equal on all workers after every step."""
     one_result: bool = False
@@ -38,33 +52,51 @@ class Strategy:
     """Whether workers are never more than a round apart, so that all can agree on a step to stop after."""
     period: int = 1
     temporary_copies: float = 1.0
-    """About how many copies of all workers' vectors an exchange needs for a time; a simulation forecasts its memory by it."""
+    """Temporary memory of an exchange, in copies of all workers' vectors, roughly. The simulator forecasts its memory by it."""
     work: Tensor | None = None
-    """float64 ``[L]``: the samples or tokens that each worker trains on in a common step, on average. Its deltas count by
-    that. None: workers count equally. The driver sets it before a step, and turns it on or off alike on all workers."""
+    """float64 ``[L]``: the samples or tokens that each worker trains on per step of the run, on average.
+
+    A worker's deltas are weighted by its work. With None, all workers count equally. The driver sets this before a step, either
+    on all workers or on none.
+    """
 
     def __init__(self, config: Any = None) -> None:
         self.config = config
 
     @cached_property
     def context(self) -> RunContext:
-        """The facts of the run that the driver gives this strategy."""
+        """The metadata of the run, which the driver fills in."""
         return RunContext(self.config)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        """Starts from the live parameters ``x [L, d]``, equal on all workers; ``seed`` is for the strategy's random numbers."""
+        """Starts the strategy. A subclass calls this method first, and then creates its lanes and its state.
+
+        Args:
+            x: the live parameters ``[L, d]``, equal on all workers.
+            layout: the name, shape and offset of each parameter in ``x``.
+            world: the workers to communicate with.
+            seed: the seed of the strategy's random numbers.
+        """
         self.x, self.layout, self.world, self.seed = x, layout, world, seed
         self.context.begin(world)
         self.gradients = world.lane("gradients", in_step=True) if self._overrides_reduce else None
 
     def follow(self, optimizer: Optimizer) -> None:
-        """Sees the optimizer before its first step; in a simulation, that of each worker. Raises ValueError if it is unfit."""
+        """Inspects the optimizer before its first step, or each worker's in a simulation. Raises ValueError if it is unfit."""
 
     def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
-        """Turns the gradients of some parameters, each ``[L, d_unit]``, into those that the optimizer uses.
+        """Turns the local gradients of some parameters into the gradients that the optimizer uses.
 
-        The result is ``[L, d_unit]``, or ``[1, d_unit]`` where it is equal for all workers. This runs on the lane
-        ``self.gradients`` during backward, once per DDP bucket. Results must not depend on which parameters share a bucket.
+        Under DDP this runs during backward, once per bucket, as a job on the lane ``self.gradients``. In elastic, sharded and
+        simulated runs, the loop's thread calls it after backward, with all parameters. Results must not depend on which
+        parameters share a bucket.
+
+        Args:
+            units: the parameters, each with its name, shape and offset in ``x``.
+            gradients: a tensor ``[L, d_unit]`` for each unit.
+
+        Returns:
+            A tensor for each unit: ``[L, d_unit]``, or ``[1, d_unit]`` if it is equal for all workers.
         """
         return list(gradients)
 
@@ -76,15 +108,14 @@ class Strategy:
         """Runs after a local step: closes the round if it is complete, and starts the next exchange."""
 
     def agree(self, values: Tensor) -> Tensor:
-        """Averages small float64 facts ``[L, k]`` (losses, a stop request) over workers in lockstep; others keep their own.
+        """Averages a few float64 numbers ``[L, k]``, such as losses and stop requests. Without ``lockstep``, returns them as is.
 
-        The training loop has no collectives of its own: it agrees on facts by this method, in steps that are the same on every
-        worker.
+        The training loop has no collectives of its own. It calls this method instead, in the same steps on every worker.
         """
         return self.world.side.mean(values) if self.lockstep else values
 
     def join(self) -> None:
-        """Runs on a newcomer after it has copied another worker's state. Drops what only that other one may use."""
+        """Runs on a worker that joins a run, once it has copied another worker's state. Drops what is private to that worker."""
         if self.one_result:
             self.x.copy_(self.evaluation())
 
@@ -94,14 +125,19 @@ class Strategy:
         self.join()
 
     def restart(self, origin: Tensor) -> None:
-        """Forgets the way so far, because the user has loaded other weights. It must not start an exchange.
+        """Discards the strategy's history, because the user has loaded other weights. It must not start an exchange.
 
-        ``origin [1, d]`` replaces the model that all workers have in common, if there is one. The driver sees to it that all
-        get the same.
+        Args:
+            origin: ``[1, d]``, equal on all workers. It replaces the model that they have in common, if there is one.
         """
 
     def widen(self, x: Tensor, layout: Layout) -> None:
-        """Goes on after :meth:`finish` with a longer vector, because more parameters are trained. All workers call it."""
+        """Continues after :meth:`finish` with a longer vector, because more parameters are trained. All workers call it.
+
+        Args:
+            x: the new live parameters ``[L, d]``.
+            layout: the layout of the new ``x``.
+        """
         self.begin(x, layout, self.world, self.seed)
 
     def evaluation(self) -> Tensor:
@@ -113,8 +149,10 @@ class Strategy:
         return self.evaluation()
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
-        """Builds this worker's ``local`` state from those of all saved workers, if their number has changed. ``shared`` is
-        restored before. Raises ValueError if that is impossible."""
+        """Builds this worker's ``local`` state from the states of all ``saved`` workers, after their number has changed.
+
+        ``shared`` is restored before this call. Raises ValueError if the state cannot be built.
+        """
         if self.local:
             raise ValueError("each worker has a state of its own")
 
@@ -149,12 +187,14 @@ class Strategy:
 
     @property
     def metrics(self) -> dict[str, float]:
+        """The strategy's own metrics by name, which are logged with the run's."""
         return {}
 
     def settle(self) -> None:
-        """Waits for what is in flight, and keeps it in the state until it is due; called before that is saved or restored.
+        """Waits for the exchanges in flight, and keeps their results in the state until they are due.
 
-        With a backlog it does not wait, and the state is as if late exchanges had not begun.
+        The driver calls this before it saves or restores ``shared`` and ``local``. A strategy that trains on while rounds are
+        late does not wait: its state is then as if the late exchanges had not begun.
         """
 
     @property
@@ -181,6 +221,15 @@ def share_of_ddp(strategy: Strategy, sent: int, shards: int = 1) -> str:
 
 
 class StrategyConfig(ComponentConfig):
+    """The base of all strategies' configs. ``@strategies.register`` lets a config file choose a subclass by its ``name``.
+
+    A subclass declares its settings as pydantic fields, and either sets ``runs`` or overrides :meth:`build`.
+
+    Args:
+        buffers: what happens to buffers, such as the running statistics of BatchNorm.
+        guard: whether updates that are far too large are rejected, and not only updates that are not finite.
+    """
+
     state_depends_on: ClassVar[tuple[str, ...]] = ()
     """Settings that a resumed run must keep, because the saved state depends on them."""
     runs: ClassVar[type[Any]]
@@ -206,16 +255,17 @@ class StrategyConfig(ComponentConfig):
         """Raises ValueError if the strategy does not work with ``world_size`` workers."""
 
     def needs(self) -> Iterator[Need]:
-        """Yields what the strategy needs of its world. One that says nothing needs fixed workers with whole models."""
+        """Yields what the strategy needs of its world. By default, it needs a fixed set of workers and unsharded models."""
         if not self.runs_anywhere:
             yield Need(Facility.FIXED_MEMBERS, f"name={self.name}")
             yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
 
     def check_elastic(self) -> None:
-        """Raises ValueError unless workers may come and go."""
+        """Raises ValueError unless the strategy works in an elastic run, where workers join and leave."""
         refuse_unmet(self.needs(), ELASTIC)
 
     def build(self) -> Strategy:
+        """Returns a new strategy with these settings."""
         return type(self).runs(self)
 
 

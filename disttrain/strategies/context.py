@@ -1,4 +1,4 @@
-"""The facts of a run that the driver gives a strategy."""
+"""The metadata and callbacks that the driver gives a strategy, as ``strategy.context``."""
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
@@ -13,11 +13,13 @@ from disttrain.worlds.world import World
 
 
 class RunContext:
-    """The driver sets these before the strategy begins, unless they say otherwise.
+    """The driver sets these attributes before the strategy begins, unless their docstrings say otherwise.
+
+    The training loop's thread writes them. ``Strategy.reduce`` may also read them on a lane's thread, during backward.
 
     Attributes:
         find_unused_parameters: whether a parameter may go without a gradient in a step.
-        soundness: the driver counts steps on it, and finds there whether a guard has left out this worker's update.
+        soundness: the driver counts steps on it, and learns from it whether a guard has left out this worker's update.
     """
 
     total_steps: int | None = None
@@ -25,20 +27,22 @@ class RunContext:
     weights_have_16_bits = False
     """Whether most weights have 16 bits, even if the vector is wider."""
     parameters_abroad: Mapping[str, Tensor] = {}
-    """The module's parameters on another device than the vector, as on a Mac, by their names. The vector has only copies."""
+    """The parameters that are no views of the vector, by name: sharded ones, or those on another device, as on a Mac."""
     may_average_gradients = True
     """Whether the loop lets torch average gradients, for a strategy that has the choice."""
     may_be_late = False
     """Whether the driver can put off ``after_step`` while a round is late."""
     gradient_weights: Tensor | None = None
-    """float64 ``[L]``, set before each backward: the factor of each worker's gradient before gradients are averaged. Those that
-    are averaged together have a mean of 1. None: all count equally."""
+    """float64 ``[L]``: the factor of each worker's gradient before gradients are averaged. It is set before each backward.
+
+    The factors of workers that average together have a mean of 1. With None, all workers count equally.
+    """
     loss_scale: Callable[[], float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
 
     def __init__(self, config: Any) -> None:
         self.tell: Callable[[str], None] = logger.info
-        """Shows the user a choice that is made during the run."""
+        """Logs a message for the user, such as a choice that is made during the run."""
         self.find_unused_parameters: bool = getattr(config, "find_unused_parameters", False)
         self.soundness = Soundness(has_limits=getattr(config, "guard", True))
 

@@ -25,6 +25,8 @@ from disttrain.worlds.world import World
 
 
 class DDP(Strategy):
+    """Leaves the averaging to torch's own all-reduce, which `driver/ddp/hook.py` starts for each bucket."""
+
     replicated = lockstep = averages_gradients = True
 
 
@@ -36,6 +38,7 @@ class DDPCast(Strategy):
     """Averages gradients that are rounded to 16 bits, summed in fp32 in the workers' order, and rounded once more.
 
     It sends as much as a ring all-reduce in 16 bits, which would round after each of its n - 1 additions.
+    :meth:`reduce` and :meth:`reduce_whole` keep no state. Under DDP they run as jobs on the gradient lane.
     """
 
     replicated = lockstep = True
@@ -60,6 +63,12 @@ class DDPCast(Strategy):
 
 
 class Compressed(HasBlocks, Strategy):
+    """Averages compressed gradients in every step, with error feedback.
+
+    Under DDP, :meth:`reduce` and :meth:`_close` run on the gradient lane, one bucket after another. All other methods run in the
+    training loop's thread. No lock is needed, because backward ends only after the last bucket's job.
+    """
+
     replicated = lockstep = True
     temporary_copies = 4.0
 
@@ -94,6 +103,7 @@ class Compressed(HasBlocks, Strategy):
         return [(mean if scale == 1.0 else mean * scale).to(g.dtype) for g, mean in zip(gradients, means, strict=True)]
 
     def _close(self, units: Sequence[Unit], finite: Tensor, header: Header, attendance: Attendance) -> None:
+        """Notes that ``units`` are reduced. After the step's last unit, commits the exchange if all gradients were finite."""
         self._open |= dict.fromkeys((unit.name for unit in units), finite)
         if len(self._open) < len(self.layout.units):
             return
@@ -107,7 +117,7 @@ class Compressed(HasBlocks, Strategy):
         return self._finite
 
     def join(self) -> None:
-        """Drops what this worker owes. Its model is the common one anyway."""
+        """Drops this worker's error feedback. Its model is the common one anyway."""
         for state in self.local.values():
             state.zero_()
         self.mean.lose_estimates(0)

@@ -1,10 +1,10 @@
-"""Replica groups are consecutive workers that train as one replica, beside other such groups. Six workers in groups of two::
+"""Replica groups are consecutive workers that train as one replica, by averaging gradients. Six workers in groups of two::
 
     inside   [0, 1] [2, 3] [4, 5]     fast links inside a group: a cabinet, a building
     across   [0, 2, 4] [1, 3, 5]      slow links between groups; workers at the same place in their groups are peers
 
 Data that is equal inside a group crosses the slow links once: the member at place j sends part j, over its own connections.
-Compressed data is small, and the first member sends all of it.
+Compressed data is small, so the group's leader, its first member, sends all of it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -22,14 +22,17 @@ Average = Callable[[World, Tensor], Tensor]
 
 
 class Groups:
-    """Lanes inside groups of ``size`` workers, and across groups. Every worker must create this object.
+    """Creates the lanes inside groups of ``size`` workers, and across groups. Every worker must create this object.
 
-    ``steps`` has one lane inside each group for exchanges during a step. Rounds have separate lanes, because both may be in
-    progress at once and a lane matches messages by their order.
+    ``steps`` has one lane inside each group, for the gradients of a step. Rounds have separate lanes, because a step and a round
+    may be in progress at once, and a lane matches messages by their order.
+
+    The training loop's thread creates this object. The methods that communicate block, so strategies call them in a job on their
+    own lane. All workers must make the same calls.
     """
 
     vectors = 1
-    """The different vectors that the members of a group have."""
+    """The number of different vectors that the members of a group have: 1, unless they shard the model."""
 
     def __init__(self, world: World, size: int) -> None:
         check_division(world.size, size)
@@ -79,7 +82,7 @@ class Groups:
         return means
 
     def wire_bytes(self, numel: int, element_size: int) -> int:
-        """Bytes that a worker sends for a :meth:`mean` of ``numel`` entries: across groups, then inside."""
+        """Returns the bytes that a worker sends for a :meth:`mean` of ``numel`` entries: across groups, then inside."""
         payload = self.part_size(numel) * element_size
         return all_reduce_wire_bytes(payload, self.number) + all_gather_wire_bytes(payload, self.size)
 
@@ -88,15 +91,15 @@ class Groups:
 
 
 class GroupsAsWorkers(World):
-    """A world with a worker for each group. The ``firsts`` of the groups exchange, and pass the result on ``inside`` theirs.
+    """A world in which each group is one worker. The ``leaders`` communicate, and broadcast the result ``inside`` their groups.
 
-    Every member has a row here, and only those of the firsts are sent.
+    Every member has a row here, but only the leaders' rows are sent. This world is used only in the jobs of a lane.
     """
 
-    def __init__(self, world: World, firsts: Lane, inside: Sequence[Lane]) -> None:
-        self._firsts, self._inside = firsts, inside
-        group_size = world.size // firsts.size
-        self.size, self.rank = firsts.size, world.rank // group_size
+    def __init__(self, world: World, leaders: Lane, inside: Sequence[Lane]) -> None:
+        self._leaders, self._inside = leaders, inside
+        group_size = world.size // leaders.size
+        self.size, self.rank = leaders.size, world.rank // group_size
         self.ids, self.positions = world.ids // group_size, world.positions // group_size
         self.traffic, self.debug = world.traffic, world.debug
 
@@ -106,27 +109,27 @@ class GroupsAsWorkers(World):
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
         return primitive(x)  # the lanes below count the bytes
 
-    def _passed_on(self, x: Tensor, exchange: Callable[[Tensor], Tensor]) -> Tensor:
-        """Returns, for each row, what ``exchange`` has given the first of its group."""
-        theirs = exchange(x[self._firsts.rows])
+    def _via_leaders(self, x: Tensor, exchange: Callable[[Tensor], Tensor]) -> Tensor:
+        """Returns, for each row, what ``exchange`` has given the leader of its group."""
+        theirs = exchange(x[self._leaders.rows])
         results = theirs.new_zeros(len(x), *theirs.shape[1:])
-        results[self._firsts.rows] = theirs
+        results[self._leaders.rows] = theirs
         rows = results.view(len(x), -1)
         for lane in self._inside:
             rows[lane.rows] = lane.broadcast(rows[lane.rows])
         return results
 
     def _mean(self, x: Tensor) -> Tensor:
-        return self._passed_on(x, self._firsts.mean)[:1]
+        return self._via_leaders(x, self._leaders.mean)[:1]
 
     def _gather(self, x: Tensor) -> Tensor:
-        return self._passed_on(x, self._firsts.gather)[:1]
+        return self._via_leaders(x, self._leaders.gather)[:1]
 
     def _transpose(self, x: Tensor) -> Tensor:
-        return self._passed_on(x, self._firsts.transpose)
+        return self._via_leaders(x, self._leaders.transpose)
 
     def _broadcast(self, x: Tensor) -> Tensor:
-        return self._passed_on(x, self._firsts.broadcast)[:1]
+        return self._via_leaders(x, self._leaders.broadcast)[:1]
 
     def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
         raise TypeError("groups exchange with all others, not with some peers")

@@ -1,4 +1,8 @@
-"""Compares the needs of a strategy with the offer of a world, and words the refusal."""
+"""Checks that a strategy is compatible with a kind of run: elastic, private or sharded.
+
+A config yields a :class:`Need` for each setting that requires something of the run. An :class:`Offer` lists what a kind of run
+lacks. :func:`refuse_unmet` compares the two, and builds the error message.
+"""
 
 from collections.abc import Iterable, Iterator
 from enum import Enum
@@ -7,11 +11,11 @@ from typing import NamedTuple
 from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.compression.power_sgd import PowerSGD
 
-OUR_BEST = "take auto, thin_link or diloco"
+DEFAULT_CURE = "take auto, thin_link or diloco"
 
 
 class Facility(Enum):
-    """Something that only some worlds offer."""
+    """A capability that only some worlds offer. The value names it in error messages."""
 
     FIXED_MEMBERS = "the same workers from beginning to end"
     OTHERS_UPDATES = "the other workers' own updates"
@@ -19,16 +23,16 @@ class Facility(Enum):
 
 
 class Need(NamedTuple):
-    """A ``setting``, such as ``group_size=2``, that needs a facility. ``why`` and ``cure`` are clauses of the refusal."""
+    """A ``setting``, such as ``group_size=2``, that needs a facility. ``why`` and ``cure`` are clauses of the error message."""
 
     facility: Facility
     setting: str
     why: str = ""
-    cure: str = OUR_BEST
+    cure: str = DEFAULT_CURE
 
 
 class Offer(NamedTuple):
-    """A kind of world. It has all facilities but those that it ``lacks``, each with the clause that says so."""
+    """A kind of world. ``lacks`` maps each facility that it does not have to a clause for the error message."""
 
     lacks: dict[Facility, str]
 

@@ -1,16 +1,16 @@
-"""Trains by losses alone: in each step, every worker sends one byte, and none needs a backward pass.
+"""Zeroth-order training, by losses alone: in each step, every worker sends one byte, and none needs a backward pass.
 
     c ← [ℓ(x + ε·z) − ℓ(x − ε·z)] / 2ε        on each worker's own batch; one byte of it is sent
     x ← x − η · mean(c) · z
 
 All workers draw the same random signs z from the run's seed, so only c has to travel. "Just One Byte (per gradient)" (arXiv
 2306.10015) distributes in this way what "Fine-Tuning Language Models with Just Forward Passes" (arXiv 2305.17333) does on one
-machine. The mean of c·z is the gradient, but a single one is far from it: expect many steps. Workers with unequal
-batches send eight bytes more, their work, by which their slopes count.
+machine. The mean of c·z is the gradient, but a single one is far from it: expect many steps. Workers with unequal batches
+send eight bytes more: their work, by which their slopes c are weighted.
 
-Parameters are moved in place and back, and z is drawn anew each time, so no vector is ever stored. Moving them rounds some in the
+Parameters are moved in place and back, and z is drawn anew each time, so no vector is ever stored. Moving them may change their
 last bit. In the paper, every worker has a direction of its own, and rounds differently. Here all have the same one, so that they
-stay bitwise equal without a copy. The price: more workers make c more exact, but do not look into more directions.
+stay bitwise equal without a copy. The price: more workers make c more exact, but explore no more directions.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,6 +36,11 @@ SIGNS_AT_A_TIME = 2**18
 
 
 class OneByte(ForwardOnly, Strategy):
+    """Measures the slope c in ``probe``, averages it in ``before_step``, and moves the parameters in ``after_step``.
+
+    All three run in the training loop's thread, which waits for the exchange.
+    """
+
     config: "OneByteConfig"
     replicated = lockstep = True
     _optimizer: Optimizer | None = None
@@ -119,7 +124,10 @@ class OneByte(ForwardOnly, Strategy):
 
 
 def _runs_of(layout: Layout, whole: Layout) -> Iterator[tuple[int, int, int]]:
-    """Yields start and stop of the stretches that a vector has of the ``whole`` model's, and how much later they lie there."""
+    """Yields ``(start, stop, shift)`` for each stretch of this process's vector that is contiguous in the ``whole`` model's.
+
+    The stretch lies ``shift`` entries later in the whole model. So a sharded worker draws the same signs as an unsharded one.
+    """
     offsets = {unit.name: unit.offset for unit in whole.units}
     units = (unit for unit in layout.units if unit.name in offsets)
     for shift, neighbours in groupby(units, lambda unit: offsets[unit.name] - unit.offset):

@@ -1,4 +1,4 @@
-"""The kinds of optimizers that a strategy tells apart."""
+"""Classifies optimizers by the kind of their steps. The default outer step and the guards' limits depend on that kind."""
 
 from enum import Enum, auto
 from typing import NamedTuple
@@ -9,14 +9,14 @@ from disttrain.optim import MatrixOptimizer, Muon
 
 
 class Steps(Enum):
-    """The kinds of an optimizer's steps."""
+    """The way in which an optimizer turns a gradient into a step."""
 
     PROPORTIONAL = auto()
-    """To the gradient, as SGD's. Their mean is DDP's step already, and a longer one could diverge."""
+    """Steps are proportional to the gradient, as in SGD. Their mean is DDP's step already, and a longer step could diverge."""
     NORMALISED = auto()
-    """Entry by entry, as Adam's."""
+    """Steps are normalised entry by entry, as in Adam."""
     ISOTROPIC = auto()
-    """Matrix by matrix, as those of Muon, SOAP and COSMOS."""
+    """Steps are normalised matrix by matrix, as in Muon, SOAP and COSMOS."""
 
     @classmethod
     def of(cls, optimizer: Optimizer) -> "Steps":

@@ -1,4 +1,7 @@
-"""Roles that only some strategies have, each as a further base class. The driver finds them by the functions here."""
+"""Optional interfaces of a strategy, each a mixin class. The driver finds them by ``isinstance`` and the functions here.
+
+The driver calls all methods here from the training loop's thread.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -12,24 +15,24 @@ from disttrain.worlds.world import InFlight, Lane
 
 
 class Cadence(NamedTuple):
-    """A strategy's rhythm, in steps."""
+    """The timing of a strategy's exchanges, in steps."""
 
     gap: int
-    """From the start of one exchange to that of the next."""
+    """The steps from the start of one exchange to the start of the next."""
     delay: int
-    """By which a worker may get ahead of the others."""
+    """The steps by which a worker may get ahead of the others."""
     reach: int
-    """For which one step of a slow worker may last before others wait."""
+    """The steps that the others can make during one step of a slow worker, before they have to wait."""
     in_flight: int
-    """From the start of an exchange to its landing, at most."""
+    """The most steps from the start of an exchange to its landing."""
 
 
 class Rounds(ABC):
-    """Tells the driver of rounds that overlap with steps, and of groups. The defaults suit a strategy that has neither."""
+    """Describes overlapping rounds and replica groups to the driver. The defaults suit a strategy that has neither."""
 
     period: int
     group_size: int = 1
-    """Workers that train as one; the number of all workers must be a multiple of it."""
+    """The number of workers that train as one replica. It must divide the number of all workers."""
     sharded: bool = False
     """Whether a worker holds only a part of the parameters, and gathers the rest in every pass."""
     optional_state: ClassVar[tuple[str, ...]] = ()
@@ -54,16 +57,19 @@ class Rounds(ABC):
         return steps
 
     def allow_for_skips(self, spans: Sequence[int]) -> None:
-        """Learns how many common steps one step of each worker spans; none if all make every step. All get the same."""
+        """Learns how many steps of the run one step of each worker spans, if slow workers skip steps.
+
+        All workers get the same ``spans``. They are empty if every worker makes every step.
+        """
         return
 
     @property
     def agrees_late(self) -> bool:
-        """Whether workers should not wait for each other now, not even for small facts."""
+        """Whether workers should not wait for each other now, not even to average losses and stop requests."""
         return False
 
     def agree_later(self, values: Tensor) -> InFlight:
-        """Like ``Strategy.agree`` without waiting, where :attr:`agrees_late`; all take the result in the same later step."""
+        """Starts ``Strategy.agree`` without waiting, if :attr:`agrees_late`. All workers take the result in the same step."""
         raise NotImplementedError(f"{type(self).__name__} does not agree late")
 
     @property
@@ -83,6 +89,7 @@ class Rounds(ABC):
 
 
 def rounds_of(strategy: Strategy) -> Rounds:
+    """Returns the strategy's :class:`Rounds` interface, or one with the defaults if it has none."""
     if isinstance(strategy, Rounds):
         return strategy
     plain = Rounds()
@@ -91,16 +98,16 @@ def rounds_of(strategy: Strategy) -> Rounds:
 
 
 class TrainsOn(ABC):
-    """Lets workers train on while rounds are late. ``after_step`` is then a tick: see `driver/elastic/ticks.py`."""
+    """Lets workers keep training while rounds are late. ``after_step`` is then a tick: see `driver/elastic/ticks.py`."""
 
     backlog: Backlog | None = None
-    """Set by ``begin``; None if workers wait for every round."""
+    """The steps that have not reached the anchor. ``begin`` sets it; it is None if workers wait for every round."""
     given_step_seconds = 0.0
     """The time of a step, if the user has stated it."""
 
     @abstractmethod
     def count_step(self, is_missed: bool = False, row: int = 0) -> None:
-        """Runs after every step of a worker. It has missed a step that the run has made without it."""
+        """Runs after every step of worker ``row``, with or without a tick. ``is_missed``: the run made this step without it."""
 
     @property
     @abstractmethod
@@ -109,7 +116,7 @@ class TrainsOn(ABC):
 
     @abstractmethod
     def rejoin(self, row: int = 0) -> bool:
-        """Runs before ``join``. Returns whether the worker keeps its own model instead, for the work that is in it."""
+        """Runs before ``join``. Returns True if the worker keeps its own model instead, because much unsent work is in it."""
 
     @abstractmethod
     def backlog_state(self) -> dict[str, Any] | None:
@@ -121,7 +128,7 @@ class TrainsOn(ABC):
 
 
 def trains_on(strategy: Strategy) -> bool:
-    """Returns whether the workers of a strategy that has begun train on in this run."""
+    """Returns whether workers keep training while a round is late. The strategy must have begun."""
     return isinstance(strategy, TrainsOn) and strategy.backlog is not None
 
 
@@ -136,7 +143,7 @@ def counted_steps(strategy: Strategy) -> int:
 
 
 class ForwardOnly(ABC):
-    """A step needs losses only. The driver calls :meth:`probe` in place of forward and backward."""
+    """Marks a zeroth-order strategy, which needs only losses. The driver calls :meth:`probe` in place of forward and backward."""
 
     @abstractmethod
     def probe(self, loss: Callable[[], Tensor]) -> Tensor:
@@ -144,7 +151,10 @@ class ForwardOnly(ABC):
 
 
 class Blocks(NamedTuple):
-    """The columns of a state, as those of some ``fragments`` one after another. A packed one has no gaps between parameters."""
+    """The layout of a state tensor: its columns are the entries of these ``fragments``, one fragment after another.
+
+    A packed state has no alignment gaps between parameters.
+    """
 
     fragments: tuple[int, ...]
     is_packed: bool = False

@@ -1,7 +1,4 @@
-"""The common part of strategies with rounds: a base class, and exchanges that land in a later step.
-
-If a checkpoint is written while an exchange is pending, its result is saved too, and applied when it is due.
-"""
+"""The parts that all strategies with rounds share: their base class, and the holder of their exchanges in flight."""
 
 from collections.abc import Callable, Iterable, Sequence
 
@@ -16,10 +13,17 @@ from disttrain.worlds.world import InFlight, World
 
 
 class Pending:
-    """Exchanges in flight, each in a slot of its own until its result is due.
+    """Holds exchanges in flight, each in a slot of its own, until their results are due.
 
-    A checkpoint cannot hold what is in flight. So :meth:`settle` waits for it, and keeps the results in :attr:`state`, on the
-    host. ``land`` waits for an exchange, and returns its result ``[R, size]``, with the rows, dtype and device of ``like``.
+    A checkpoint cannot hold an exchange in flight. So :meth:`settle` waits for the exchanges, and keeps their results in
+    :attr:`state`, in host memory. :meth:`take` returns them from there when they are due.
+
+    Only the training loop's thread uses this class, and ``land`` runs there too.
+
+    Args:
+        sizes: the number of entries in each slot's result.
+        like: a tensor with the ``R`` rows, the dtype and the device of the results.
+        land: waits for an exchange, and returns its result ``[R, size]``.
     """
 
     def __init__(self, sizes: Sequence[int], like: Tensor, land: Callable[[InFlight], Tensor]) -> None:
@@ -50,7 +54,11 @@ class Pending:
         return [slot for slot, has_landed in enumerate(self._has_landed[0]) if has_landed]
 
     def settle(self, waits: bool = True, site: SiteGroup = World.site) -> None:
-        """Without waiting, the processes of a ``site`` may find different results there. Its leader chooses for all."""
+        """Moves the results of the exchanges in flight into :attr:`state`. Without ``waits``, moves only the finished ones.
+
+        All processes of a sharded ``site`` must call this. They may see different exchanges finished, so the leader chooses for
+        all.
+        """
         if self._landed is None:
             self._landed = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
         arrived = site.from_leader(lambda: [slot for slot, flight in self._flights.items() if waits or flight.has_run])
@@ -69,6 +77,7 @@ class Pending:
             self.take(slot)
 
     def drop(self) -> None:
+        """Forgets all exchanges and results, without waiting."""
         self._flights.clear()
         self._has_landed.zero_()
 
@@ -79,13 +88,16 @@ class Pending:
 
 
 class InRounds(Rounds, Strategy):
-    """A strategy whose workers do not wait for all others in every step. Facts travel on a lane of their own."""
+    """The base of strategies with rounds, whose workers do not wait for all others in every step. It counts the steps.
+
+    Losses and stop requests are averaged in the background, on a lane of their own.
+    """
 
     lockstep = True
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self._facts = world.lane("facts")
+        self._status_lane = world.lane("facts")
         self._steps = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
 
     @property
@@ -117,4 +129,4 @@ class InRounds(Rounds, Strategy):
         return True
 
     def agree_later(self, values: Tensor) -> InFlight:
-        return self._facts.start(self._facts.mean, values)
+        return self._status_lane.start(self._status_lane.mean, values)

@@ -1,4 +1,8 @@
-"""A strategy's side of the guards, which are in `hub/protocol/guards.py`."""
+"""A strategy's side of the guards, the outlier filter in `hub/protocol/guards.py`.
+
+In an elastic run, each delta is sent with a description from which the guards compute a bound for its norm. A run with fixed
+workers cannot leave a worker out. It checks the mean delta here instead, and ends if the mean is far too large.
+"""
 
 import math
 from collections.abc import Callable
@@ -11,20 +15,23 @@ from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.worlds.messages import Attendance, Refusal, Update, length_of
 
 LEEWAY_OF_SGD = 1000.0
-"""Steps that follow the gradient may be long and yet stable. Unstable ones grow so fast that they pass any bound."""
+"""A factor on the bound. SGD's steps may be long and yet stable, and unstable ones grow so fast that they pass any bound."""
 LEEWAY_OF_FIXED_RUNS = 100.0
-"""These cannot leave a worker out, and end instead."""
+"""A further factor for runs with fixed workers, which cannot leave a worker out, and end instead."""
 
 
 class Soundness:
-    """Counts a worker's steps, and describes its deltas.
+    """Counts a worker's steps, describes its deltas to the guards, and remembers if they have rejected one.
+
+    The training loop's thread calls all methods. Only ``Compressed.reduce`` also calls :meth:`note` from a lane's thread, while
+    the loop is in backward.
 
     Attributes:
         non_finite: the steps so far in which gradients were not finite, so that the optimizer did not move.
-        faults: those of them that a GradScaler does not explain.
+        faults: the non-finite steps that a GradScaler does not explain.
         refusal: why a delta was left out, until the worker has gone back to the common model.
-        optimizer: the kind of the run's first worker's optimizer; None until the driver knows it.
-        measure: returns the length of a fragment of the common model, and the number of its entries.
+        optimizer: the kind of optimizer of the worker that has begun the run; None until the driver knows it.
+        measure: returns the norm of a fragment of the common model, and the number of its entries.
     """
 
     def __init__(self, has_limits: bool) -> None:
@@ -44,7 +51,7 @@ class Soundness:
         self.faults += is_fault
 
     def next_update(self, fragment: int, common: Tensor) -> tuple[Update, float]:
-        """Describes the delta of a fragment of the ``common`` model. Also returns the share of its steps that have counted."""
+        """Describes the delta of a fragment of the ``common`` model. Also returns the share of its steps that were finite."""
         before = self._counts_at_last_delta.get(fragment, (0, 0))
         self._counts_at_last_delta[fragment] = self._finite, self.non_finite
         finite, non_finite = self._finite - before[0], self.non_finite - before[1]
@@ -52,7 +59,7 @@ class Soundness:
         return update, finite / (finite + non_finite) if non_finite else 1.0
 
     def next_gradient(self, common: Tensor) -> tuple[Update, float]:
-        """Like :meth:`next_update`. A gradient's length has little to do with the weights', whatever the optimizer."""
+        """Like :meth:`next_update`, for a gradient. Its norm is unrelated to the weights', so it always gets SGD's leeway."""
         update, share = self.next_update(0, common)
         return update._replace(leeway=LEEWAY_OF_SGD), share
 
@@ -74,12 +81,12 @@ class Soundness:
         is_bounded: Tensor = torch.linalg.vector_norm(mean) <= factor * self._fixed_scales[fragment]
         return is_bounded
 
-    def lay_out_anew(self) -> None:
+    def reset_scales(self) -> None:
         self._scales.clear()
         self._fixed_scales.clear()
 
     def _scale(self, fragment: int, common: Tensor) -> float:
-        """The first round's scale stays, or a model that blows up slowly would take the bound with it."""
+        """Returns the scale of a fragment's bound. It is measured once, or a model that blows up slowly would raise the bound."""
         if fragment not in self._scales:
             self._scales[fragment] = scale_of(*self.measure(fragment, common)) if self._has_limits else math.inf
         return self._scales[fragment]

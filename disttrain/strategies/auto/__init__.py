@@ -1,1 +1,6 @@
-"""``auto``, and the grounds for its choices, by which ``disttrain plan`` goes too."""
+"""``auto``: measures steps and the link, and then runs ``thin_link`` with fitting rounds, or averages gradients as DDP does.
+
+Begin with `strategy.py`. `measuring.py` takes the measurements, `estimates.py` smooths them, and `decision.py` turns them into a
+period and a delay. `speedup.py` estimates the gain over one machine, and `announcements.py` logs the choice. ``disttrain plan``
+uses the same decision and estimates.
+"""

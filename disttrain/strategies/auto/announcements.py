@@ -1,6 +1,6 @@
-"""Tells the user what ``auto`` has chosen, why, whether that beats one machine, and which learning rate suits it.
+"""Logs what ``auto`` has chosen, why, whether that beats one machine, and which learning rate suits it.
 
-The sentences in which ``auto`` and ``disttrain plan`` say what they have found.
+``disttrain plan`` uses the same functions to word its results.
 """
 
 from typing import NamedTuple
@@ -43,8 +43,10 @@ def decision_text(rounds: RoundSettings | None, fragments: int, refines: bool = 
 
 
 class Chosen(NamedTuple):
+    """The present choice of ``auto``, with all that an announcement needs to know about it."""
+
     rounds: RoundSettings | None
-    """None for gradients."""
+    """The period and delay; None if gradients are averaged in every step."""
     timing: Timing
     optimizer: str
     steps: Steps
@@ -52,29 +54,32 @@ class Chosen(NamedTuple):
 
 
 class ChoiceAnnouncer:
-    """``given_link`` is the user's setting, in bits per second."""
+    """Logs the choices of ``auto`` through one worker of each host, in the training loop's thread.
 
-    def __init__(self, strategy: Strategy, known: SpeedEstimates, given_link: float | None) -> None:
-        self._strategy, self._known, self._given_link = strategy, known, given_link
-        self.has_told = False
+    ``given_link`` is the bandwidth that the user has set, in bits per second.
+    """
+
+    def __init__(self, strategy: Strategy, estimates: SpeedEstimates, given_link: float | None) -> None:
+        self._strategy, self._estimates, self._given_link = strategy, estimates, given_link
+        self.has_announced = False
         self._judged_workers = 0
-        self._has_told_of_enough = False
-        self._told_factors: RateFactors | None = None
-        self._verdicts: set[tuple[int, bool]] = set()  # each is told once, for near the limit they would take turns
+        self._has_announced_enough = False
+        self._announced_factors: RateFactors | None = None
+        self._verdicts: set[tuple[int, bool]] = set()  # each is logged once, or they would alternate near the limit
 
     @property
-    def _speaks(self) -> bool:
+    def _should_log(self) -> bool:
         world = self._strategy.world
-        return bool(self._known.measures.step) and speaks(world) and (world.size > 1 or world.elastic)
+        return bool(self._estimates.measures.step) and speaks(world) and (world.size > 1 or world.elastic)
 
-    def tell(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
-        """A choice follows from the link's speed, or else from the times of exchanges."""
-        self.has_told = True
-        if not self._speaks:
+    def announce(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
+        """Logs a choice and its reason: the link's speed if ``is_by_the_link``, and otherwise the duration of exchanges."""
+        self.has_announced = True
+        if not self._should_log:
             return
-        strategy, measures, link = self._strategy, self._known.measures, self._known.link
+        strategy, measures, link = self._strategy, self._estimates.measures, self._estimates.link
         found = [f"a step takes {rounded_time(measures.step)}"]
-        if not self._known.has_the_link:
+        if not self._estimates.is_link_known:
             found.append("the first exchanges will show whether the link needs longer rounds")
         elif is_by_the_link:
             rate = self._given_link or 8 * link.bytes_per_second
@@ -87,16 +92,20 @@ class ChoiceAnnouncer:
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
         strategy.context.tell(f"step {counted_steps(strategy)}: auto {verb} {decision} ({'; '.join(found)})")
-        self._tell_worth(chosen)
+        self._announce_speedup(chosen)
 
-    def judge_other_workers(self, chosen: Chosen) -> None:
-        if self.has_told and self._known.has_steady_workers and self._known.measures.workers != self._judged_workers:
-            self._tell_worth(chosen)
+    def announce_if_workers_changed(self, chosen: Chosen) -> None:
+        if self.has_announced and self._estimates.has_steady_workers and self._estimates.measures.workers != self._judged_workers:
+            self._announce_speedup(chosen)
 
-    def _tell_worth(self, chosen: Chosen) -> None:
-        """Says whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
-        workers = self._known.measures.workers
-        if not (self._speaks and self._known.has_the_link) or workers == 1 or workers != len(self._strategy.world.members):
+    def _announce_speedup(self, chosen: Chosen) -> None:
+        """Logs whether the workers beat one machine, if that is news. After a resume, the measures may be of other workers."""
+        workers = self._estimates.measures.workers
+        if (
+            not (self._should_log and self._estimates.is_link_known)
+            or workers == 1
+            or workers != len(self._strategy.world.members)
+        ):
             return
         worth = self.worth(chosen)
         self._judged_workers = workers
@@ -105,31 +114,32 @@ class ChoiceAnnouncer:
         self._verdicts.add((workers, worth.beats_one_machine))
         if worth.beats_one_machine:
             self._strategy.context.tell(worth.verdict(workers))
-            self._tell_of_enough_workers(chosen)
-            self._tell_the_rate(chosen)
+            self._announce_enough_workers(chosen)
+            self._announce_learning_rate(chosen)
         else:
             logger.warning(f"{worth.verdict(workers)}; {CURES}")
 
-    def _tell_of_enough_workers(self, chosen: Chosen) -> None:
-        if chosen.rounds is None or self._has_told_of_enough:
+    def _announce_enough_workers(self, chosen: Chosen) -> None:
+        if chosen.rounds is None or self._has_announced_enough:
             return
-        measures, steps = self._known.measures, self._strategy.context.total_steps
+        measures, steps = self._estimates.measures, self._strategy.context.total_steps
         further = OneMore.beside(measures.workers, measures.speed / 1000, chosen.rounds.period, chosen.optimizer, steps)
         if not further.is_worth_having:
-            self._has_told_of_enough = True
+            self._has_announced_enough = True
             self._strategy.context.tell(further.verdict)
 
-    def _tell_the_rate(self, chosen: Chosen) -> None:
-        measures = self._known.measures
+    def _announce_learning_rate(self, chosen: Chosen) -> None:
+        measures = self._estimates.measures
         factors = RateFactors.of(
             measures.speed / 1000, chosen.steps, has_adapters(self._strategy.world.part.whole(self._strategy.layout))
         )
-        if chosen.rounds is not None and factors is not None and factors != self._told_factors:
-            self._told_factors = factors
+        if chosen.rounds is not None and factors is not None and factors != self._announced_factors:
+            self._announced_factors = factors
             self._strategy.context.tell(factors.advice(measures.workers))
 
     def worth(self, chosen: Chosen) -> Speedup:
-        strategy, measures, rounds, timing = self._strategy, self._known.measures, chosen.rounds, chosen.timing
+        """Estimates how much faster the workers learn with this choice than the fastest of them alone."""
+        strategy, measures, rounds, timing = self._strategy, self._estimates.measures, chosen.rounds, chosen.timing
         speed = measures.speed / 1000
         if rounds is None:
             return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))

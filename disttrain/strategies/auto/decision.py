@@ -1,16 +1,11 @@
-"""The choice between gradients and rounds, for what ``auto`` has measured or ``disttrain plan`` is told.
+"""Chooses between averaging gradients and rounds, and fits the rounds' period and delay to a link. Begin with :func:`decide`.
 
-Times are in microseconds.
+The inputs are what ``auto`` has measured, or what ``disttrain plan`` is given. Times are in microseconds. All arithmetic is on
+integers, so workers with the same measurements make the same choice on any host.
 
-Longer rounds than the link needs, where a bucket bills every exchange.
-
-Two sites with adapters would otherwise exchange several times a second, and pay more for the bucket than for their GPUs. But long
-rounds learn less in a step: see `speedup.py`. So thrift never makes them longer than those that keep most of DDP's gain.
-
-The rounds that fit a link, and whether gradients can be averaged over it instead.
-
-Everything here is arithmetic on integers, so workers that have agreed on the same measures make the same choice on any host.
-Times are in microseconds.
+Rounds are as short as the link allows, except through a storage bucket, which bills every request. Two sites with adapters would
+exchange several times a second there, and pay more for the bucket than for their GPUs. So :class:`Thrift` lengthens their rounds.
+But long rounds learn less in a step (see `speedup.py`), so it lengthens them only while they keep most of DDP's gain.
 """
 
 import math
@@ -24,13 +19,13 @@ from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 PAUSE = 2_000_000
-"""The microseconds from one exchange to the next that are aimed at."""
+"""The target for the time from one exchange to the next, where a bucket bills them."""
 LONGEST_ROUND, STEPS_FOR_IT = 32, 2_000
-"""Shorter runs than this suffer more from long rounds, and their bill is small."""
+"""The longest period that saves money, and the steps that a run needs for it. Shorter runs suffer more, and cost little."""
 
 
 class Thrift(NamedTuple):
-    """The rounds that a run bears to save money. By default, it saves none."""
+    """The longest period that a run accepts to save money on a bucket's requests. The default saves nothing."""
 
     longest_period: int = 0
 
@@ -49,14 +44,14 @@ SHORTEST_ROUND = 8
 LEEWAY = 115
 """The time that an exchange gets, in percent of what it takes."""
 LEEWAY_OF_A_ROUND = 103
-"""The same for all fragments together. Their errors average out, and longer rounds cost more than an exchange that is late."""
+"""The leeway of all fragments together. Their errors average out, and longer rounds cost more than a late exchange."""
 SCANT = 96
 """Rounds are lengthened only if exchanges get less than this percentage of their time."""
 AMPLE = 145
 """Rounds are shortened only if exchanges could then take this percentage of their time. So noise changes nothing."""
 BEARABLE = 15
-"""Gradients are averaged if workers would wait for at most this percentage of a step's compute, until they wait twice as long."""
-ALIKE = 80
+"""Workers begin to average gradients if they would wait at most this percentage of a step. They stop at twice as much."""
+SIMILAR_SPEED = 80
 """Gradients make all wait for the slowest worker. So the fastest one's step must take this percentage of the slowest's."""
 BUCKET = 25 * 2**20
 """The bytes of gradients that DDP collects before it sends them."""
@@ -68,11 +63,11 @@ class RoundSettings(NamedTuple):
 
 
 class Timing(NamedTuple):
-    """How long a step takes to compute, and one fragment to be exchanged."""
+    """The durations of a step's compute and of one fragment's exchange, and all else that the period depends on."""
 
     step: int
     exchange: int
-    """With its compression and its latency."""
+    """The time of one fragment's exchange, including compression and latency."""
     latency: int = 0
     """The time of an exchange of a few bytes."""
     overlaps: bool = False
@@ -95,7 +90,7 @@ class Timing(NamedTuple):
 
 
 def fitting(timing: Timing, leeway: int | None = None) -> RoundSettings:
-    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and thrift is served."""
+    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and ``thrift`` holds."""
     period = max(SHORTEST_ROUND, _steps(timing.round * (leeway or LEEWAY_OF_A_ROUND) // 100 + timing.report, timing))
     leeway = leeway or LEEWAY
     period = max(period, timing.thrift.period(timing.step, timing.fragments, leeway))
@@ -108,7 +103,10 @@ def is_thrifty(timing: Timing) -> bool:
 
 
 def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettings:
-    """Returns ``rounds`` itself, unless workers wait with it, or it is much longer than they have lately needed at ``worst``."""
+    """Returns new rounds if workers wait with ``rounds``, or if these are much too long even for the ``worst`` recent timing.
+
+    Otherwise returns ``rounds`` unchanged.
+    """
     is_too_short = fitting(timing, SCANT).period > rounds.period or _delay(timing, rounds.period, 100) > rounds.delay
     if is_too_short:
         return fitting(timing)
@@ -117,7 +115,7 @@ def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettin
 
 
 def _delay(timing: Timing, period: int, leeway: int) -> int:
-    """Unless the fragments divide the period, some follow each other sooner than others, and have to queue."""
+    """Returns the delay for a period. Unless the fragments divide the period, some follow each other closely, and queue."""
     queueing = timing.step * (timing.fragments - math.gcd(period, timing.fragments)) // timing.fragments
     return min(period, max(1, _steps(timing.exchange * leeway // 100 + timing.report + queueing, timing)) + timing.late)
 
@@ -136,14 +134,14 @@ def waiting_for_gradients(exchange: int, step: int, gradient_bytes: int) -> int:
 
 
 def suits_gradients(waiting: int, step: int, fastest_step: int, has_them: bool = False) -> bool:
-    """Whether to average gradients, with so much ``waiting`` for the link. Workers that do so already bear more."""
+    """Whether to average gradients, with so much ``waiting`` in a step. Workers that do so already (``has_them``) accept more."""
     if has_them:
-        return 100 * waiting <= 2 * BEARABLE * step and 100 * fastest_step >= (2 * ALIKE - 100) * step
-    return 100 * waiting <= BEARABLE * step and 100 * fastest_step >= ALIKE * step
+        return 100 * waiting <= 2 * BEARABLE * step and 100 * fastest_step >= (2 * SIMILAR_SPEED - 100) * step
+    return 100 * waiting <= BEARABLE * step and 100 * fastest_step >= SIMILAR_SPEED * step
 
 
 class Load(NamedTuple):
-    """The bytes that the link has to carry."""
+    """The bytes that the link has to carry: for one fragment's exchange, and for all gradients."""
 
     fragments: int
     fragment_bytes: int
@@ -156,7 +154,7 @@ class Load(NamedTuple):
     def of(
         cls, layout: Layout, entry_bytes: int, num_workers: int, elastic: bool = False, thrift: Thrift | None = None
     ) -> "Load":
-        """Counts them for a model of any size, without needing its memory."""
+        """Counts the bytes for a model of any size, without needing its memory."""
         mean = CompressedMean(ThinLinkConfig(fragments=FRAGMENTS))
         size = 2 if elastic else num_workers  # through a store, a payload is sent once
         parts = [fragment.layout.units for fragment in equal_fragments(layout, FRAGMENTS, SHORTEST_ROUND)]
@@ -178,7 +176,7 @@ def decide(
 ) -> RoundSettings | None:
     """Returns the rounds of ``thin_link`` that suit a link, or None if workers should average gradients in every step.
 
-    ``step`` is the slowest worker's. A worker may lag by ``late`` steps, which the delay has to cover.
+    ``step`` is the time of the slowest worker's step. A worker may lag by ``late`` steps, which the delay has to cover.
     """
     if may_average_gradients and suits_gradients(load.waiting(link, step), step, fastest_step):
         return None

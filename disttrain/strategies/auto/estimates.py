@@ -1,4 +1,4 @@
-"""The workers' common knowledge of their steps and their link: the last reports, the last probe, and what the user has set."""
+"""Estimates the speed of the steps and of the link from the last reports, the last probe, and the user's settings."""
 
 import statistics
 
@@ -13,15 +13,16 @@ REMEMBERED = 3
 TIMES = ("step", "fastest_step", "exchange", "latency")
 """Measures that a report may lack, as after a resume."""
 UNPROBED = LinkSpeed(2**62, 0)
-"""The link of an elastic run sets no limit but through the times of its exchanges."""
-HOPE = 4
+"""The link of an elastic run, which is never probed. Only the measured times of its exchanges set a limit."""
+OPTIMISM = 4
 """A link may be so many times as fast as it has seemed, because short messages and compression hide its speed."""
 
 
 class SpeedEstimates:
-    """Set ``load`` before asking anything.
+    """Keeps the last three summaries of the workers' reports. They are equal on all workers, and saved in checkpoints.
 
-    A ``step`` that is given replaces what was measured. A ``link`` may still turn out slower, unless the step is given too.
+    A ``step`` that the user has set replaces the measured one. A ``link`` that the user has set may still turn out slower, unless
+    the step is set too. Set ``load`` before reading any estimate. Only the training loop's thread uses this class.
     """
 
     load: Load
@@ -37,7 +38,8 @@ class SpeedEstimates:
 
     # --- learning ----------------------------------------------------------------------------------------------------
 
-    def hear(self, latest: Measures) -> None:
+    def add_report(self, latest: Measures) -> None:
+        """Replaces the oldest summary. Times that ``latest`` lacks are carried over from the previous one."""
         last = Measures(*self._reports[0, -1].tolist())
         unknown = {name: getattr(last, name) for name in TIMES if not getattr(latest, name)}
         self._reports.copy_(self._reports.roll(-1, dims=1))
@@ -69,7 +71,7 @@ class SpeedEstimates:
         return len(self._reports[0, :, Measures._fields.index("workers")].unique()) == 1
 
     @property
-    def has_the_link(self) -> bool:
+    def is_link_known(self) -> bool:
         """False until an elastic run has timed its first exchanges."""
         return not self.load.elastic or self._given_link is not None or self.measures.exchange > 0
 
@@ -78,13 +80,13 @@ class SpeedEstimates:
         return self._given_link or (UNPROBED if self.load.elastic else LinkSpeed(*self._probed[0].tolist()))
 
     @property
-    def hoped_link(self) -> LinkSpeed:
-        """The best that another probe might find, by the last one and by the exchanges since."""
+    def optimistic_link(self) -> LinkSpeed:
+        """The best speed that another probe might find, judged by the last probe and by the exchanges since."""
         if self._given_link is not None:
             return self._given_link
         measures, probed = self.measures, self.link
         seen = self.load.fragment_bytes * SECOND // max(1, self._longest_exchange - measures.latency)
-        return LinkSpeed(HOPE * max(seen, probed.bytes_per_second), min(probed.latency, measures.latency))
+        return LinkSpeed(OPTIMISM * max(seen, probed.bytes_per_second), min(probed.latency, measures.latency))
 
     @property
     def seems_faster(self) -> bool:

@@ -1,6 +1,6 @@
-"""Measures steps and the link during a run. What one worker has measured counts only after all have heard it, as integers.
+"""Times steps and exchanges during a run, and probes the link's bandwidth and latency.
 
-Times are in microseconds.
+A worker's measurements count only after all workers have gathered them, as integers. Times are in microseconds.
 """
 
 from typing import NamedTuple
@@ -36,7 +36,7 @@ class Measures(NamedTuple):
     """The summary of all workers' reports."""
 
     step: int = 0
-    """The slowest worker's, for which the others wait."""
+    """The time of the slowest worker's step, for which the others wait."""
     fastest_step: int = 0
     waiting: int = 0
     """The least that a worker waits in a step. Whoever waits longer, waits for another worker and not for the link."""
@@ -46,7 +46,7 @@ class Measures(NamedTuple):
     """The sum of the workers' speeds, in thousandths of the fastest one's."""
     workers: int = 0
     fingerprints: int = 0
-    """The number of different ones."""
+    """The number of different fingerprints."""
 
 
 def summed_up(rows: Tensor) -> Measures:
@@ -69,17 +69,22 @@ def summed_up(rows: Tensor) -> Measures:
 
 
 class Reporter:
-    """Collects this worker's report: its steps, as the timer has them, and the time of one exchange after each report.
+    """Collects this worker's report: the times of its steps, and the time of one exchange after each report.
 
-    An exchange also waits for workers that come later. But all leave the exchange of reports together, so the one after it takes
-    only what the link and the compression take. For that reason, reports travel on the lane of the exchanges.
+    An exchange usually includes the wait for workers that come later. But all workers leave the gather of the reports together,
+    so the next exchange takes only what the link and the compression take. For that reason, reports travel on the lane of the
+    exchanges.
+
+    Threads: :meth:`meet` and :meth:`end_exchange` run in jobs on the lane, and the other methods in the training loop's thread.
+    The two threads share only a few integers, without a lock. A race can lose a measurement, which a report then gives as
+    unknown.
     """
 
     def __init__(self, timer: StepTimer) -> None:
         self._timer = timer
         self._began: tuple[int, int] | None = None
         self._steps: list[tuple[int, int, int]] = []  # as in a report: step, waiting, work
-        self._met_at: int | None = None
+        self._gathered_at: int | None = None
         self._exchange = self._latency = 0
 
     def begin_step(self) -> None:
@@ -100,21 +105,21 @@ class Reporter:
         return Report(step, waiting, exchange, self._latency, work)
 
     def meet(self, lane: World, reports: Tensor) -> Tensor:
-        """Runs on the lane: returns all workers' reports ``[workers, k]``."""
+        """Runs on the lane: gathers all workers' reports ``[workers, k]``, and takes the time of that as the latency."""
         start = self._timer.now()
         everybodys = lane.gather(reports)[0]
-        self._met_at = self._timer.now()
-        self._latency = self._met_at - start
+        self._gathered_at = self._timer.now()
+        self._latency = self._gathered_at - start
         return everybodys
 
     def end_exchange(self) -> None:
         """Runs on the lane, after every exchange of a fragment."""
-        met_at, self._met_at = self._met_at, None
-        if met_at is not None:
-            self._exchange = self._timer.now() - met_at
+        gathered_at, self._gathered_at = self._gathered_at, None
+        if gathered_at is not None:
+            self._exchange = self._timer.now() - gathered_at
 
     def forget_exchange(self) -> None:
-        self._met_at, self._exchange = None, 0
+        self._gathered_at, self._exchange = None, 0
 
 
 class LinkSpeed(NamedTuple):
@@ -123,7 +128,7 @@ class LinkSpeed(NamedTuple):
 
 
 def probe(world: World, timer: StepTimer, enough_bytes: int, device: torch.device = CPU) -> LinkSpeed:
-    """Measures the slowest link by growing messages, of which none is larger than needed. All workers get the same result."""
+    """Measures the slowest link with growing messages, none larger than needed. All workers call it, and get the same result."""
     rows = len(world.ids)
     byte = torch.zeros(rows, 1, dtype=torch.uint8, device=CPU)
     _timed(world, timer, byte)  # all begin together
@@ -135,8 +140,8 @@ def probe(world: World, timer: StepTimer, enough_bytes: int, device: torch.devic
     while True:
         message = torch.randint(256, (rows, size), dtype=torch.uint8, generator=noise, device=CPU)  # a tunnel may compress zeros
         taken = max(1, _timed(world, timer, message.to(device)) - latency)
-        is_telling = size > first and taken >= max(LONG_ENOUGH, 2 * latency)  # an idle link lets the first bytes pass at once
-        if is_telling or size == most:
+        is_conclusive = size > first and taken >= max(LONG_ENOUGH, 2 * latency)  # an idle link lets the first bytes pass at once
+        if is_conclusive or size == most:
             return LinkSpeed(size * copies * SECOND // max(taken, latency // 4), latency)  # less is lost in the latency's noise
         size = min(most, size * max(2, min(MOST_GROWTH, 3 * LONG_ENOUGH // (2 * taken))))
 

@@ -1,4 +1,4 @@
-"""Lets workers that have trained apart go on as replicas, for which their optimizers must be equal."""
+"""Makes the workers' optimizer states equal, when ``auto`` changes from rounds to averaging gradients."""
 
 import zlib
 from collections.abc import Iterator, Sequence
@@ -11,7 +11,7 @@ from disttrain.worlds.world import World
 
 
 def fingerprint(optimizer: Optimizer) -> int:
-    """Returns a hash of an optimizer's class and of the shapes in its state. Only optimizers with the same can be made equal."""
+    """Returns a hash of an optimizer's class and of the shapes in its state. States can be copied only if hashes match."""
     shapes = [(tuple(each.shape), str(each.dtype)) for each in _states(optimizer)]
     return zlib.crc32(repr((type(optimizer).__name__, shapes)).encode())
 
@@ -19,7 +19,8 @@ def fingerprint(optimizer: Optimizer) -> int:
 def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
     """Gives all workers worker 0's state. A mean would ruin some states, such as a basis.
 
-    There is an optimizer for each worker that lives here, or one whose states have a row for each.
+    This is a blocking collective. ``optimizers`` has one optimizer for each worker of this process, or a single one whose states
+    have a row for each worker.
     """
     if len(optimizers) == len(world.ids):
         by_state = list(zip(*map(_states, optimizers), strict=True))

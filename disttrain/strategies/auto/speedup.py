@@ -1,13 +1,13 @@
-"""Estimates how much faster several workers learn than the fastest of them alone.
+"""Estimates how much faster several workers learn than the fastest of them alone, and which learning rate suits them.
 
-Longer rounds learn less in a step. The measure for that is a *share*: how much of the loss that one machine gains by twice the
-steps, two workers gain in the same time. The loss falls about evenly with each doubling of the steps. So workers that compute R
-times as fast as one, and keep the share s, learn R^s times as fast. The figures are from `simulations/benchmarks/second_machine`.
+**Speedup.** Longer rounds learn less in a step. The measure for that is a *share*. One machine lowers its loss by some amount if
+it makes twice the steps; the share is the part of that amount that a second worker gains without more time. The loss falls about
+evenly with each doubling of the steps. So workers that compute R times as fast as one, with the share s, learn R^s times as fast.
+The numbers are from `simulations/benchmarks/second_machine`.
 
-The rule that turns a learning rate of one machine into one for several workers under ``auto``, each with that batch.
-
-`docs/explanations/second_machine.md` has the measurements. A run cannot see whether its rate was tuned on one machine, or whether
-its model is pretrained. So it says the factors, and changes nothing.
+**Learning rate.** :class:`RateFactors` scales the rate of one machine to several workers that each have that machine's batch. A
+run cannot see whether its rate was tuned on one machine, or whether its model is pretrained. So it logs the factors, and changes
+nothing. `docs/explanations/second_machine.md` has the measurements.
 """
 
 import math
@@ -21,13 +21,15 @@ MOST_IN_FINE_TUNING, MOST_FROM_SCRATCH = 4.0, 2.0
 
 
 class RateFactors(NamedTuple):
+    """The factors from the best learning rate of one machine to the best rate of several workers."""
+
     fine_tuning: float
     from_scratch: float | None
     """None for adapters, which are always fine-tuned."""
 
     @classmethod
     def of(cls, speed: float, steps: Steps, has_adapters: bool) -> "RateFactors | None":
-        """``speed`` is the sum of the workers' speeds over the fastest one's. SGD was not measured, and gets None."""
+        """Returns the factors, or None for SGD, which was not measured. ``speed`` is the summed speed over the fastest one's."""
         if steps is Steps.PROPORTIONAL:
             return None
         pairs = max(1.0, speed / 2)
@@ -52,26 +54,26 @@ SHARES: Mapping[str, tuple[float, ...]] = {
     "muon": (0.91, 0.76, 0.11),
     "cosmos": (0.72, 0.64, -0.06),
 }
-"""The shares at these periods, as the mean of the tasks. Other optimizers count as AdamW."""
+"""The shares at ``PERIODS``, as the mean of the tasks. Other optimizers count as AdamW."""
 MEASURED_STEPS = 256
 """The length of the shortest runs. We assume that rounds in a run four times shorter cost as much as twice as long ones do."""
 FEWEST_ROUNDS = 6
-"""Runs with fewer rounds do not enter those means: they are much like averaging once, which only fine-tuning bears."""
+"""Runs with fewer rounds do not enter ``SHARES``: they are much like averaging once, which only fine-tuning tolerates."""
 MORE_WORKERS = 0.15
 """The share is lower by this for each doubling beyond two workers."""
 MANY_WORKERS = 0.15
-"""And by this much more for each doubling beyond eight. Both fit `simulations/benchmarks/many_sites_loss.py`."""
+"""The share is lower by this much more for each doubling beyond eight. Both fit `simulations/benchmarks/many_sites_loss.py`."""
 LAST_ROUNDS = 1.5
 """About how many exchanges of the whole model workers wait for at the end of a run."""
 NEARLY = 1.05
-"""Whatever is not faster than this does not replace something simpler."""
+"""The least speedup that justifies a more complex setup."""
 
 
 class Speedup(NamedTuple):
     speedup: float
-    """How many times as fast as the fastest worker alone all of them reach a loss."""
+    """The factor by which all workers together reach a loss faster than the fastest worker alone."""
     is_measured: bool = True
-    """Whether it rests on no more workers, and on rounds that are no longer and no fewer, than were measured."""
+    """Whether the number of workers, and the length and number of the rounds, are within the measured range."""
 
     @property
     def beats_one_machine(self) -> bool:
@@ -88,7 +90,7 @@ class Speedup(NamedTuple):
 
 
 class OneMore(NamedTuple):
-    """How many times as fast some workers learn with a further one, which has their mean speed and batch, in the same rounds."""
+    """The speedup from adding one worker, which has the others' mean speed and batch, while the rounds stay the same."""
 
     num_workers: int
     gain: float
@@ -117,19 +119,25 @@ def share_of_gain(period: float, optimizer: str) -> float:
     if period <= PERIODS[0]:
         return shares[0]
     upper = next((place for place, each in enumerate(PERIODS) if period <= each), len(PERIODS) - 1)
-    way = math.log(period / PERIODS[upper - 1]) / math.log(PERIODS[upper] / PERIODS[upper - 1])
-    return shares[upper - 1] + way * (shares[upper] - shares[upper - 1])
+    fraction = math.log(period / PERIODS[upper - 1]) / math.log(PERIODS[upper] / PERIODS[upper - 1])
+    return shares[upper - 1] + fraction * (shares[upper] - shares[upper - 1])
 
 
 def speedup_of_gradients(speed: float, computing: float) -> Speedup:
-    """``speed`` is the sum of the workers' speeds over the fastest one's, and ``computing`` the share of time without waiting."""
+    """Returns the speedup if gradients are averaged in every step.
+
+    ``speed`` is the sum of the workers' speeds over the fastest one's, and ``computing`` the share of time without waiting.
+    """
     return Speedup(speed * computing)
 
 
 def speedup_of_rounds(
     speed: float, computing: float, period: int, link_steps: float, optimizer: str, steps: int | None
 ) -> Speedup:
-    """As :func:`speedup_of_gradients`. An exchange of the whole model takes as long as ``link_steps`` of the run's ``steps``."""
+    """Returns the speedup with rounds of ``period`` steps. ``speed`` and ``computing`` are as in :func:`speedup_of_gradients`.
+
+    An exchange of the whole model takes as long as ``link_steps`` steps. The run has ``steps`` steps.
+    """
     equivalent = period * math.sqrt(max(1.0, MEASURED_STEPS / (steps or MEASURED_STEPS)))
     learned = speed ** share_of_gain(equivalent, optimizer) / max(1.0, speed / 2) ** MORE_WORKERS
     learned /= max(1.0, speed / MANY) ** MANY_WORKERS

@@ -2,10 +2,11 @@
 
 Workers make their first steps alone, and time them. Then they probe the link with messages that grow only while they are quick,
 and choose. So a thin link never has to carry a whole gradient. An elastic run has only rounds to choose from, and needs no probe:
-it begins with the shortest, and its first exchanges show the link.
+it begins with the shortest rounds, and its first exchanges show the link's speed.
 
 Once in a round, each worker reports how long its steps and an exchange have taken. The reports are integers, and travel on the
-lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All that decides is in the state.
+lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All inputs of a decision are the
+same on all workers, and are saved in checkpoints.
 
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
@@ -51,19 +52,31 @@ from disttrain.worlds.world import CPU, InFlight, World
 FIRST_STEPS = 4
 LEAST_PROBE = 2**18
 MOST_REACH = 12
-"""The delay grows to make room for a slow worker's step, if that spans at most so many common steps."""
+"""The delay grows to cover a slow worker's step, if that step spans at most so many steps of the run."""
 LOCAL_NETWORK = 125_000_000
-"""Bytes per second from which GPUs may have a faster way between them than the hosts' one."""
+"""The bytes per second from which the GPUs may have a faster interconnect than the hosts' network."""
 
 
 class Way(IntEnum):
+    """The mode in which workers communicate: local rounds, or gradients in every step."""
+
     UNDECIDED = 0
     ROUNDS = 1
     GRADIENTS = 2
 
 
 class Choice(NamedTuple):
-    """The workers' way of exchanging, and the steps after which they look again."""
+    """The present mode, and the steps at which workers measure again. It is equal on all workers.
+
+    Attributes:
+        way: a :class:`Way`.
+        since: the step of the last choice.
+        probe_at: the step in which workers choose next, after probing the link if necessary.
+        report_from: the first step in which the next reports may be sent.
+        read_at: the step in which the reports in flight are read.
+        workers: the number of workers for which the choice holds.
+        late: the steps that are added to the delay for a slow worker.
+    """
 
     way: int = Way.UNDECIDED
     since: int = 0
@@ -81,6 +94,13 @@ class Choice(NamedTuple):
 
 
 class Auto(ThinLink):
+    """The strategy ``auto``: a ``thin_link`` that changes its own period and delay, or replaces rounds by averaged gradients.
+
+    Threads: :meth:`average`, ``Reporter.meet`` and the probe of the link run as jobs on the lane. All other methods run in the
+    training loop's thread, and so does the second probe, over the GPUs' interconnect. Workers decide only by gathered reports, so
+    all of them make the same change in the same tick.
+    """
+
     may_retime = True
     fewest_steps_to_refine = FEWEST_STEPS_TO_REFINE
 
@@ -91,23 +111,23 @@ class Auto(ThinLink):
         self.given_step_seconds = config.step_time or 0.0
         self.settings, self.context.find_unused_parameters = config, config.find_unused_parameters
         self._choice = torch.tensor([Choice()], device=CPU)
-        self._known = SpeedEstimates(
+        self._estimates = SpeedEstimates(
             config.given_link, None if config.step_time is None else max(1, round(config.step_time * SECOND))
         )
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)
         self._optimizers: list[Optimizer] = []
         self._has_skips = self._was_left_out = False
-        self._longest_step = 1  # in common steps
-        self._announcer = ChoiceAnnouncer(self, self._known, config.link)
+        self._longest_step = 1  # in steps of the run
+        self._announcer = ChoiceAnnouncer(self, self._estimates, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self.averages_gradients = self.context.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._reporter = Reporter(self.context.step_timer)
         thrift = Thrift.for_a_bucket(self.context.total_steps) if world.bills_requests else None
-        self._known.load = Load.of(self.whole_layout, x.element_size(), world.size, world.elastic, thrift)
+        self._estimates.load = Load.of(self.whole_layout, x.element_size(), world.size, world.elastic, thrift)
         if self._is_alone:
-            self._note(way=Way.GRADIENTS, probe_at=0, workers=1)
+            self._update_choice(way=Way.GRADIENTS, probe_at=0, workers=1)
 
     def follow(self, optimizer: Optimizer) -> None:
         if not self._is_alone:
@@ -128,7 +148,7 @@ class Auto(ThinLink):
     def choice(self) -> Choice:
         return Choice(*self._choice[0].tolist())
 
-    def _note(self, **changes: int) -> None:
+    def _update_choice(self, **changes: int) -> None:
         self._choice.copy_(torch.tensor([self.choice._replace(**changes)], device=CPU))
 
     # --- a step ------------------------------------------------------------------------------------------------------
@@ -139,7 +159,7 @@ class Auto(ThinLink):
 
     @property
     def exchange_due(self) -> bool:
-        """Always true for gradients, where workers wait for each other in every step anyway."""
+        """Whether an exchange may start in this step. With gradients that is always so: workers wait in every step anyway."""
         choice = self.choice
         if choice.way == Way.GRADIENTS or choice.probes_in(self.steps + 1):
             return True
@@ -168,12 +188,12 @@ class Auto(ThinLink):
             self._end_timed_step()
         choice, step = self.choice, self.steps + 1
         if self.backlog is not None and choice.way == Way.UNDECIDED and step + 1 == choice.probe_at:
-            self._reports.post(0, self._meet())  # a step early, so that the choice need not wait for it
-            self._note(read_at=step + 1)
+            self._reports.post(0, self._start_reports())  # a step early, so that the choice need not wait for it
+            self._update_choice(read_at=step + 1)
         if choice.reports_in(step) and self.exchange_due:
-            self._reports.post(0, self._meet())
+            self._reports.post(0, self._start_reports())
             pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
-            self._note(report_from=step + pause * self._known.has_the_link, read_at=step + self.delay)
+            self._update_choice(report_from=step + pause * self._estimates.is_link_known, read_at=step + self.delay)
         if choice.way == Way.ROUNDS:
             super().after_step()
         else:
@@ -182,13 +202,14 @@ class Auto(ThinLink):
             self._choose()
         elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
             self._adapt(Measures(*report[0].tolist()))
-            self._announcer.judge_other_workers(self._chosen)
-        if self.choice.way != Way.UNDECIDED and not self._announcer.has_told:
-            self._tell("goes on with")
+            self._announcer.announce_if_workers_changed(self._chosen)
+        if self.choice.way != Way.UNDECIDED and not self._announcer.has_announced:
+            self._announce("goes on with")
         if self.backlog is None:
             self._reporter.begin_step()
 
     def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
+        """Runs on the lane, and also times the exchange."""
         arrival = super().average(lane, header, delta)
         self._reporter.end_exchange()
         return arrival
@@ -199,11 +220,15 @@ class Auto(ThinLink):
 
     # --- measurements ------------------------------------------------------------------------------------------------
 
-    def _meet(self) -> InFlight:
+    def _start_reports(self) -> InFlight:
         return self.lane.start(self._reporter.meet, self.lane, self._own_reports())
 
     def _own_reports(self) -> Tensor:
-        """Returns ``[L, k]``. Gradients need equal weights, and a change to gradients needs optimizers of one kind."""
+        """Returns this process's reports ``[L, k]``.
+
+        Their fingerprint is a hash of what must be equal on all workers. That is the weights while gradients are averaged, and
+        otherwise the kind of optimizer, without which workers cannot change to gradients.
+        """
         report = self._reporter.take_report()
         if self.gradients_due:
             hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
@@ -213,112 +238,118 @@ class Auto(ThinLink):
 
     def _timing(self, measures: Measures) -> Timing:
         times = measures.step, measures.exchange, measures.latency
-        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._known.load.thrift)
+        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._estimates.load.thrift)
 
     def _decide(self, link: LinkSpeed) -> RoundSettings | None:
-        """Workers that average gradients ask only when they have to give that up."""
-        measures, choice = self._known.measures, self.choice
+        """Returns the rounds that suit a link, or None for gradients.
+
+        Workers that average gradients call this only when they have to give that up, so they always get rounds.
+        """
+        measures, choice = self._estimates.measures, self.choice
         is_possible = self.averages_gradients and not self._has_skips and measures.fingerprints == 1
         may_begin = is_possible and choice.way != Way.GRADIENTS
-        return decide(self._known.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
+        return decide(self._estimates.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
 
     # --- choosing ----------------------------------------------------------------------------------------------------
 
     def _choose(self) -> None:
-        """Changes to the way that suits the link. If that is probed, all workers wait meanwhile."""
+        """Changes to the mode that suits the link. If the link is probed, all workers wait meanwhile."""
         before, report = self.choice.way, self._reports.take(0)
         if before == Way.UNDECIDED:
-            first = _summary(self._meet()) if report is None else report
-            self._known.assume(**Measures(*first[0].tolist())._asdict())
-            if not self._known.measures.step:  # the run was resumed just now
-                self._note(probe_at=self.steps + FIRST_STEPS)
+            first = _summary(self._start_reports()) if report is None else report
+            self._estimates.assume(**Measures(*first[0].tolist())._asdict())
+            if not self._estimates.measures.step:  # the run was resumed just now
+                self._update_choice(probe_at=self.steps + FIRST_STEPS)
                 return
         if self.settings.link is None and not self.world.elastic:
-            self._known.note_probe(self._probe())
-        self._note(since=self.steps, report_from=self.steps + 1, workers=self._known.measures.workers)
+            self._estimates.note_probe(self._probe())
+        self._update_choice(since=self.steps, report_from=self.steps + 1, workers=self._estimates.measures.workers)
         self._reporter.forget_exchange()
-        rounds = self._decide(self._known.link)
+        rounds = self._decide(self._estimates.link)
         if rounds is None:
             self._begin_gradients()
         elif before != Way.ROUNDS:
             self._begin_rounds(rounds)
         if self.choice.way != before:
-            self._tell("has chosen" if before == Way.UNDECIDED else "changes to")
+            self._announce("has chosen" if before == Way.UNDECIDED else "changes to")
 
     def _probe(self) -> LinkSpeed:
-        load = self._known.load
+        load = self._estimates.load
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link = LinkSpeed(*self.lane.start(self.lane.once, lambda lane: probe(lane, self.context.step_timer, enough)).take())
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
         if may_be_faster and self.averages_gradients and self._decide(link) is not None:
-            return probe(self.world, self.context.step_timer, enough, self.x.device)  # the way that gradients would take
+            return probe(self.world, self.context.step_timer, enough, self.x.device)  # over the gradients' backend
         return link
 
     def _begin_gradients(self) -> None:
         self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
-        self._known.assume(waiting=self._known.load.waiting(self._known.link, self._known.measures.step))
-        self._note(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
+        self._estimates.assume(waiting=self._estimates.load.waiting(self._estimates.link, self._estimates.measures.step))
+        self._update_choice(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
 
     def _begin_rounds(self, rounds: RoundSettings) -> None:
         if self.choice.way == Way.GRADIENTS:
-            self._undo_drift()
+            self._broadcast_weights()
             self.restart(self.x[:1])
-        self._known.assume(exchange=self._known.load.exchange_time(self._known.link), latency=self._known.link.latency)
+        self._estimates.assume(
+            exchange=self._estimates.load.exchange_time(self._estimates.link), latency=self._estimates.link.latency
+        )
         self.retime(*rounds, anew=True)
-        self._note(way=Way.ROUNDS)
+        self._update_choice(way=Way.ROUNDS)
 
-    def _undo_drift(self) -> None:
-        """Unlike processors round differently, so equal gradients do not keep their weights equal."""
+    def _broadcast_weights(self) -> None:
+        """Gives all workers worker 0's weights. Different processors round differently, so even replicas drift apart."""
         self.x.copy_(self.lane.broadcast(self.x))
 
     def _adapt(self, latest: Measures) -> None:
-        has_known_the_link = self._known.has_the_link
-        self._known.hear(latest)
+        """Reads the latest reports. Changes the period and delay if needed, or schedules another probe."""
+        was_link_known = self._estimates.is_link_known
+        self._estimates.add_report(latest)
         if self.choice.way == Way.ROUNDS:
-            self._adapt_rounds(is_the_first_measurement=not has_known_the_link)
+            self._adapt_rounds(is_the_first_measurement=not was_link_known)
         elif self.averages_gradients:
             if latest.fingerprints > 1:
-                self._undo_drift()
-            now = self._known.measures
+                self._broadcast_weights()
+            now = self._estimates.measures
             suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
             if self._has_skips or not suits:
-                self._note(probe_at=self.steps + 1)
+                self._update_choice(probe_at=self.steps + 1)
 
     def _adapt_rounds(self, is_the_first_measurement: bool) -> None:
-        choice, measures, rounds = self.choice, self._known.measures, RoundSettings(self.period, self.delay)
-        self._note(late=self._longest_step // 2)
+        choice, measures, rounds = self.choice, self._estimates.measures, RoundSettings(self.period, self.delay)
+        self._update_choice(late=self._longest_step // 2)
         better = rounds._replace(delay=max(1, min(rounds.period, rounds.delay + self.choice.late - choice.late)))
-        if self._known.has_the_link and (self.settings.adapts or is_the_first_measurement):
-            better = adapted(better, self._timing(measures), self._timing(self._known.worst))
+        if self._estimates.is_link_known and (self.settings.adapts or is_the_first_measurement):
+            better = adapted(better, self._timing(measures), self._timing(self._estimates.worst))
         if better != rounds:
             self.retime(*better)
-            self._note(report_from=min(choice.report_from, self.steps + better.period))
+            self._update_choice(report_from=min(choice.report_from, self.steps + better.period))
             if not self._was_left_out:  # or it is old news, which this worker replays
-                self._tell("changes to")
-        elif self._known.has_steady_workers and measures.workers != choice.workers:
-            self._note(workers=measures.workers)
+                self._announce("changes to")
+        elif self._estimates.has_steady_workers and measures.workers != choice.workers:
+            self._update_choice(workers=measures.workers)
         may_probe = self.settings.adapts and not self.world.elastic and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
-        may_shorten = self.period > SHORTEST_ROUND and self._known.seems_faster
-        if may_probe and (may_shorten or self._decide(self._known.hoped_link) is None):
-            self._note(probe_at=self.steps + 1)  # ever more seldom, so that workers cannot keep changing their way
+        may_shorten = self.period > SHORTEST_ROUND and self._estimates.seems_faster
+        if may_probe and (may_shorten or self._decide(self._estimates.optimistic_link) is None):
+            self._update_choice(probe_at=self.steps + 1)  # ever more rarely, so that the mode cannot keep changing
 
-    # --- telling -----------------------------------------------------------------------------------------------------
+    # --- announcing --------------------------------------------------------------------------------------------------
 
     @property
     def _chosen(self) -> Chosen:
         rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
-        return Chosen(rounds, self._timing(self._known.measures), optimizer, self._steps_are, bool(self._refines))
+        return Chosen(rounds, self._timing(self._estimates.measures), optimizer, self._step_kind, bool(self._refines))
 
     @property
     def worth(self) -> Speedup:
-        """The estimate that the run tells, once it has chosen."""
+        """The estimated speedup over one machine, which the run logs once it has chosen."""
         return self._announcer.worth(self._chosen)
 
-    def _tell(self, verb: str) -> None:
-        self._announcer.tell(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
+    def _announce(self, verb: str) -> None:
+        self._announcer.announce(verb, self._chosen, is_by_the_link=self.steps == self.choice.since)
 
     @property
     def _is_alone(self) -> bool:
@@ -337,7 +368,7 @@ class Auto(ThinLink):
         rounds = RoundSettings(self.period, self.delay) if way == Way.ROUNDS else RoundSettings(1, 0)
         return super().metrics | ({} if way == Way.UNDECIDED else rounds._asdict())
 
-    # --- what leaves the strategy ------------------------------------------------------------------------------------
+    # --- results and state -------------------------------------------------------------------------------------------
 
     @property
     def lag(self) -> int:
@@ -351,7 +382,7 @@ class Auto(ThinLink):
         self._reports.discard()
         if self.choice.way != Way.GRADIENTS:
             return super().finish()
-        self._undo_drift()
+        self._broadcast_weights()
         return self.evaluation()
 
     def settle(self) -> None:
@@ -361,7 +392,7 @@ class Auto(ThinLink):
     @property
     def shared(self) -> dict[str, Tensor]:
         reports = {f"report.{name}": state for name, state in self._reports.state.items()}
-        return super().shared | reports | self._known.state | {"choice": self._choice}
+        return super().shared | reports | self._estimates.state | {"choice": self._choice}
 
 
 def _summary(reports: InFlight) -> Tensor:
@@ -403,5 +434,5 @@ class AutoConfig(StrategyConfig):
             raise ValueError("latency is measured together with the link: set link too, or remove it")
 
     def needs(self) -> Iterator[Need]:
-        """Yields nothing: where gradients cannot be averaged, it takes rounds."""
+        """Yields nothing: where gradients cannot be averaged, ``auto`` takes rounds."""
         yield from ()

@@ -60,7 +60,7 @@ class Meetings(Topology):
 def chances(graph: Mixing) -> Floats:
     """Returns the probabilities ``[n, n]`` that two workers meet in a round.
 
-    A link has the smallest number of those at both its ends, itself included, with the probability 1 / their number.
+    Two workers meet if their link has the smallest draw of all m links at its two ends. That has the probability 1 / m.
     """
     linked = graph.matrix() > 0
     np.fill_diagonal(linked, False)
@@ -92,7 +92,7 @@ class A2CiD2(Gossip):
         return graph if size == 1 else Meetings(graph, self.seed)
 
     def after_step(self) -> None:
-        """Lets a round's time pass, which is shorter if pairs meet more rarely; then they meet."""
+        """Lets x and x̃ approach each other for a round's time, which is shorter if pairs meet more rarely. Then pairs meet."""
         ended = self.steps + 1
         if ended % self.period == 0:
             left = math.exp(-2 * self.eta * self._schedule.rate(ended))
@@ -118,8 +118,8 @@ class A2CiD2Config(GossipConfig):
     name: Literal["a2cid2"] = "a2cid2"
     runs: ClassVar = A2CiD2
     fixed_peers: ClassVar[bool] = True
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = "the workers' momenta must add up to zero"
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = "the workers' momenta must add up to zero"
     topology: TopologyConfig = RingConfig()
     """The graph whose neighbours may meet. A worker meets one of them in a round, or nobody."""
 

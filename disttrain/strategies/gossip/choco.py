@@ -14,7 +14,7 @@ A worker stores its own replica and its flow s_i = Σ_j W_ij (x̂_j − x̂_i): 
 implementation stores Σ_j W_ij x̂_j instead. The flow is small, and both ends of a link add opposite amounts to it, so only
 rounding errors of small numbers accumulate over a run.
 
-The peers must stay the same, because a worker that hears another one only sometimes does not know its replica.
+The peers must stay the same, because a worker that misses one of a peer's messages does not know that peer's replica.
 """
 
 from typing import Annotated, ClassVar, Literal
@@ -35,7 +35,10 @@ from disttrain.worlds.world import World
 
 
 class Choco(Gossip):
-    """Compresses each parameter alone: errors are relative to the vector that is compressed, and small ones would vanish."""
+    """Compresses each parameter alone, because errors are relative to the compressed vector: small parameters would vanish.
+
+    :meth:`_flow_of` runs on the lane, and decodes the peers' payloads while the training loop waits. The loop's thread encodes.
+    """
 
     config: "ChocoConfig"
     temporary_copies = 6.0
@@ -76,7 +79,7 @@ class Choco(Gossip):
         return flow
 
     def _encode(self, x: Tensor) -> Tensor:
-        """``[L, d]`` to uint8 ``[L, bytes]``."""
+        """Compresses ``[L, d]`` to uint8 ``[L, bytes]``."""
         payloads = []
         for unit in self.layout.units:
             number = self._numbers.get(unit.name, 0)
@@ -85,7 +88,7 @@ class Choco(Gossip):
         return torch.cat(payloads, dim=-1)
 
     def _decode(self, payload: Tensor) -> Tensor:
-        """uint8 ``[L, bytes]`` to ``[L, d]``; an unbiased compressor becomes a contraction when it is divided by 1 + ω."""
+        """Decodes uint8 ``[L, bytes]`` to ``[L, d]``. Dividing by 1 + ω turns an unbiased compressor into a contraction."""
         x = self._replica.new_zeros(len(payload), self.layout.d)
         for unit, part in zip(self.layout.units, payload.split(self._sizes, dim=-1), strict=True):
             mine, bound = unit.flat(x), self.compressor.bound(unit.numel)
@@ -112,8 +115,8 @@ class ChocoConfig(GossipConfig):
     name: Literal["choco"] = "choco"
     runs: ClassVar = Choco
     fixed_peers: ClassVar[bool] = True
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = "its peers keep a copy of each worker's model"
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = "its peers keep a copy of each worker's model"
     topology: TopologyConfig = RingConfig()
     """The topology. It must be the same in all rounds."""
     compressor: Compressor = Int8()

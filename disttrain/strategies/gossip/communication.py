@@ -1,8 +1,8 @@
 """Communication schedules: how likely a pair of the topology is to exchange models in a round.
 
 "On the Surprising Effectiveness of a Single Global Merging in Decentralized Learning" (arXiv 2507.06542) finds that messages late
-in training are worth more than early ones. A few are enough to keep models fit for one merge at the end, but
-without any it fails.
+in training are worth more than early ones. A few are enough to keep models fit for one merge at the end, but without any messages
+that merge fails.
 
 **Triggered communication**: each pair estimates the consensus distance, and exchanges models if it is too large. "Consensus
 Control for Decentralized Deep Learning" (arXiv 2102.04828) defines the consensus distance Ξ, Ξ² = 1/n Σ_i ‖x_i − x̄‖².
@@ -37,18 +37,22 @@ from disttrain.worlds.messages import Codec
 from disttrain.worlds.world import Lane
 
 BLOCK, AT_ONCE = 2**10, 2**20
-"""Entries that are summed, and entries that are squared at a time, to save memory."""
+"""The entries that are summed as one block, and the entries that are squared at a time, to save memory."""
 
 
 class Known(NamedTuple):
-    """Each worker's knowledge from its last exchange; nobody writes to these tensors."""
+    """The state that each worker keeps from its last exchange. Nobody writes to these tensors, so a job may read them."""
 
     reference: Tensor  # [L, d], the worker's parameters after the exchange
     residual: Tensor  # [L, 1], ρ in float64
 
 
 class Trigger:
-    """Decides for each pair whether models are exchanged; if the threshold is ``relative``, workers send Ξ_i² / ‖x_i‖²."""
+    """Decides for each pair whether it exchanges models. If the threshold is ``relative``, workers send Ξ_i² / ‖x_i‖².
+
+    :meth:`estimate`, :meth:`exchange` and :meth:`measured` run in a job on the gossip lane, and change no state. The training
+    loop's thread stores their results by :meth:`land`.
+    """
 
     def __init__(self, threshold: float, relative: bool = True) -> None:
         self.threshold, self.relative = threshold, relative
@@ -74,23 +78,23 @@ class Trigger:
         return lane.exchange_with(x, peers, codec), torch.where(far, mixing.weights[own], 0.0)
 
     def measured(self, mixed: Tensor, distance: Tensor, weights: Tensor, known: Known, num_workers: int) -> Known:
-        """Returns the knowledge after an exchange; a negative ``distance [L, 1]`` marks workers without a peer."""
+        """Returns the state after an exchange; a negative ``distance [L, 1]`` marks workers without a peer."""
         squares = weights.square().sum(1, keepdim=True) + (1 - weights.sum(1, keepdim=True)).square()
         left = (num_workers * squares - 1).clamp(min=0.0) / (2 * num_workers)
         alone = distance < 0
         residual = torch.where(alone, known.residual, distance.double() * left.to(distance.device))
         return Known(torch.where(alone, known.reference, mixed), residual)
 
-    def land(self, spoke: Tensor, known: Known, estimate: Tensor) -> None:
-        """Takes over a round's results; ``spoke [L, 1]`` tells which workers took part in an exchange."""
-        self._rounds += torch.cat([spoke, torch.ones_like(spoke)], dim=1)
+    def land(self, has_exchanged: Tensor, known: Known, estimate: Tensor) -> None:
+        """Stores a round's results. ``has_exchanged [L, 1]`` marks which workers took part in an exchange."""
+        self._rounds += torch.cat([has_exchanged, torch.ones_like(has_exchanged)], dim=1)
         self.known, self._estimate = known, estimate
 
     @property
     def metrics(self) -> dict[str, float]:
         """The share of rounds in which worker 0 has exchanged models, and its last estimate of the distance."""
-        spoke, rounds = (int(each) for each in self._rounds[0])
-        return {"exchange_ratio": spoke / max(1, rounds), "estimated_consensus_distance": float(self._estimate[0].sqrt())}
+        exchanges, rounds = (int(each) for each in self._rounds[0])
+        return {"exchange_ratio": exchanges / max(1, rounds), "estimated_consensus_distance": float(self._estimate[0].sqrt())}
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -130,12 +134,15 @@ class CommunicationConfig(ComponentConfig):
         return None
 
     def fitted(self, steps: int | None, period: int, round_bytes: int, merge_bytes: int) -> "CommunicationConfig":
-        """Returns the schedule for a run of ``steps`` steps, given what a full round and the merge send, or a ValueError."""
+        """Returns the schedule for a run of ``steps`` steps, given the bytes of a full round and of the merge.
+
+        Raises ValueError if there is no such schedule.
+        """
         return self
 
     @property
     def description(self) -> str:
-        """The decisions that the name does not tell."""
+        """The details for the log that the schedule's name does not imply."""
         return ""
 
     def check_steps(self, steps: int) -> None:
@@ -230,6 +237,8 @@ class BudgetConfig(CommunicationConfig):
 
 
 class Affordable(CommunicationConfig):
+    """The schedule that a ``budget`` becomes: pairs exchange in ``rounds`` out of ``of`` rounds, evenly spread."""
+
     name: Literal["affordable"] = "affordable"
     rounds: int
     of: int

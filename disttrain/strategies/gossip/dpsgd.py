@@ -48,6 +48,11 @@ from disttrain.worlds.world import Lane, World
 
 
 class DPSGD(HasBlocks, Gossip):
+    """Starts an exchange after a round's last step, and adds its flow before a later optimizer step, or at once.
+
+    All methods run in the training loop's thread. In an elastic run, the lane's job also calls :meth:`mixing_after`.
+    """
+
     config: "DPSGDConfig"
 
     def __init__(self, config: "DPSGDConfig") -> None:
@@ -64,18 +69,18 @@ class DPSGD(HasBlocks, Gossip):
         return super().cadence._replace(in_flight=self.period * self._slots)
 
     def mixing_after(self, steps: int, topology: Topology) -> Mixing | None:
-        """Moves workers only a part of the way, by the round I − γ (I − W)."""
+        """Scales the round's weights by ``mixing_rate`` γ, which gives the mixing matrix I − γ (I − W)."""
         mixing, rate = super().mixing_after(steps, topology), self.config.mixing_rate
         return mixing if mixing is None or rate == 1 else Mixing(mixing.senders, mixing.weights * rate)
 
     def before_step(self) -> bool:
-        """Adds the flow that is due now: that of the exchange during this forward and backward, or of an earlier one."""
-        self._note_the_start()
+        """Adds the flow that is due now. Its exchange has run during this forward and backward, or ``delay`` rounds earlier."""
+        self._remember_common_model()
         self._mix(self.steps // self.period - self.config.delay)
         return True
 
     def combine(self, mixing: Mixing) -> None:
-        """An exchange that outlasts this call gets a copy, because the script may write into the parameters meanwhile."""
+        """Starts the exchange. If that outlasts this call, it gets a copy, because a script may write to the parameters."""
         number = self.steps // self.period
         waits = self.config.order == "adapt_then_combine"
         self._pending.post(number % self._slots, self.start(mixing, self.x if waits else self.x.clone()))
@@ -164,8 +169,8 @@ class DPSGDConfig(GossipConfig):
     """D-PSGD: workers average their models with a few peers, while the next gradients are computed (arXiv 1705.09056)."""
 
     adds_flows: ClassVar[bool] = True
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = ""
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = ""
     name: Literal["dpsgd"] = "dpsgd"
     runs: ClassVar = DPSGD
     order: Literal["combine_while_adapt", "adapt_then_combine"] = "combine_while_adapt"

@@ -54,14 +54,23 @@ class Flows(NamedTuple):
     """The result of an exchange with peers."""
 
     flow: Tensor
+    """``[L, b]``: the amount Σ_j w_ij (x_j − x_i) that each worker adds to its vector."""
     distance: Tensor
     """``[L, 1]``: each worker's mean squared distance to its peers, or −1 if it had none."""
     attendance: Attendance | None = None
     learned: tuple[Known, Tensor] | None = None
-    """A trigger's new knowledge, and its estimate ``[L, 1]``."""
+    """The trigger's new state, and its estimate of the consensus distance ``[L, 1]``."""
 
 
 class Gossip(InRounds):
+    """The base of gossip strategies. A subclass defines :meth:`combine`, usually by :meth:`start` and :meth:`land`.
+
+    Threads: :meth:`_flows`, :meth:`_flows_called_for` and :meth:`_merged` run as jobs on the lane, and so do their helpers
+    :meth:`flows` and :meth:`_own_part`. A job returns the flows, and never changes the parameters. :meth:`mixing_after` and
+    :meth:`build_topology` change no state, because in an elastic run both threads call them. All other methods run in the
+    training loop's thread.
+    """
+
     vectors_sent = 1
     """The number of vectors of the parameters' size that are sent to each peer."""
     states: ClassVar[tuple[str, ...]] = ()
@@ -85,12 +94,13 @@ class Gossip(InRounds):
         self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
 
     def before_step(self) -> bool:
-        self._note_the_start()
+        self._remember_common_model()
         with self.world.part.live() if self.steps == 0 else nullcontext():
             return super().before_step()
 
-    def _note_the_start(self) -> None:
-        if self._peers.awaits_the_start:
+    def _remember_common_model(self) -> None:
+        """Copies the model before this worker's first step of an elastic run. The guards measure distances from that copy."""
+        if self._peers.needs_common_model:
             with self.world.part.live():
                 self._peers.common = self.x.clone()
 
@@ -129,6 +139,7 @@ class Gossip(InRounds):
         return self.mixing_after(self.steps, self.topology)
 
     def mixing_after(self, steps: int, topology: Topology) -> Mixing | None:
+        """Returns the pairs that exchange after so many ``steps``, with their weights; None if no exchange is due."""
         number, rest = divmod(steps, self.period)
         rate = self._schedule.rate(steps)
         if rest or not number or not rate or topology.size == 1:
@@ -152,6 +163,7 @@ class Gossip(InRounds):
         return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
+        """Waits for an exchange, and returns its flows ``[L, c·d]``, which the caller adds."""
         flow, distance, attendance, learned = flight.take()
         if attendance is not None:
             self.context.soundness.note(attendance)
@@ -170,6 +182,8 @@ class Gossip(InRounds):
     # --- on the lane -------------------------------------------------------------------------------------------------
 
     def _flows(self, x: Tensor, mixing: Mixing, step: int, header: Header) -> Flows:
+        """Runs on the lane: exchanges ``x`` with the round's peers, and computes the flows."""
+
         def among(size: int) -> Mixing | None:
             return self.mixing_after(step, self.topology if size == self.topology.size else self.build_topology(size))
 
@@ -178,7 +192,7 @@ class Gossip(InRounds):
         return Flows(*self.flows(part, models, weights), attendance)
 
     def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
-        """Like :meth:`_flows`, for pairs that are far apart."""
+        """Runs on the lane: like :meth:`_flows`, but only pairs that the ``trigger`` finds far apart exchange models."""
         own = x[:, : self.layout.d]
         estimate = trigger.estimate(own, known, self.topology.size, self.lane.over_parts)
         part = self._own_part(x)
@@ -212,7 +226,7 @@ class Gossip(InRounds):
     def _own_part(self, x: Tensor) -> Tensor:
         return x if self.groups is None else self.groups.own_part(x)
 
-    # --- what leaves the strategy ------------------------------------------------------------------------------------
+    # --- results, state and descriptions -----------------------------------------------------------------------------
 
     @property
     def ends_merged(self) -> bool:
@@ -280,11 +294,10 @@ class GossipConfig(StrategyConfig):
     """Whether messages include weights, so that a round may change the plain mean of the models."""
     adds_flows: ClassVar[bool] = False
     """Whether the new parameters are the mixed ones, as a trigger assumes."""
-    works_on_parts: ClassVar[bool] = False
-    """Whether the strategy touches its parameters only where they are live: see
-    :class:`~disttrain.worlds.model_part.ModelPart`."""
-    bound_to_peers: ClassVar[str] = "its state depends on who the peers are"
-    """The reason why workers cannot come and go; empty if they can."""
+    supports_sharding: ClassVar[bool] = False
+    """Whether the strategy touches its parameters only inside ``world.part.live()``, as a sharded worker requires."""
+    why_not_elastic: ClassVar[str] = "its state depends on who the peers are"
+    """The reason why workers cannot join or leave, for the error message; empty if they can."""
     fixed_peers: ClassVar[bool] = False
     """Whether workers must have the same peers in every round."""
     topology: TopologyConfig = BaseGraphConfig()
@@ -313,12 +326,12 @@ class GossipConfig(StrategyConfig):
 
     def needs(self) -> Iterator[Need]:
         name = f"name={self.name}"
-        if self.bound_to_peers:
-            yield Need(Facility.FIXED_MEMBERS, name, self.bound_to_peers, "take dpsgd")
+        if self.why_not_elastic:
+            yield Need(Facility.FIXED_MEMBERS, name, self.why_not_elastic, "take dpsgd")
         if self.communication.trigger() is not None:
             yield Need(Facility.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
         yield Need(Facility.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
-        if not self.works_on_parts:
+        if not self.supports_sharding:
             yield Need(Facility.WHOLE_MODEL, name, cure="take dpsgd")
 
     def check_elastic(self) -> None:

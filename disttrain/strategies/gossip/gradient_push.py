@@ -1,11 +1,11 @@
-"""Stochastic gradient push: gossip over one-way links, where a worker need not hear from the workers that it sends to.
+"""Stochastic gradient push: gossip over one-way links, where a worker need not receive from the workers that it sends to.
 
 "Stochastic Gradient Push for Distributed Deep Learning" (arXiv 1811.10792). P is a matrix whose columns sum to 1: a worker keeps
 the share that it does not push. With x a worker's numerator and w its weight, 1 at first, the model that it trains is z = x / w:
 
     x_i ← Σ_j P_ij (x_j − u_j(z_j))      w_i ← Σ_j P_ij w_j      z_i = x_i / w_i
 
-Σ x and Σ w are preserved, however often each worker is heard, and z converges to the mean of all. We store z itself, and w. A
+Σ x and Σ w are preserved, however many receivers each worker has, and z converges to the mean of all. We store z itself, and w. A
 local step then moves z by u / w. A push mixes z with weights a_ij = P_ij w_j / Σ_k P_ik w_k, which sum to 1, so equal models stay
 bitwise identical. If P is doubly stochastic, w stays 1 and this is D-PSGD with the order "adapt, then combine".
 
@@ -29,6 +29,8 @@ WEIGHT_BYTES = 8
 
 
 class StochasticGradientPush(Gossip):
+    """Push-sum gossip. :meth:`_pushed`, :meth:`_received` and :meth:`_merged` run on the lane, while the training loop waits."""
+
     temporary_copies = 7.0
     states = ("weight",)
 
@@ -66,6 +68,7 @@ class StochasticGradientPush(Gossip):
         return flow, distance, weight
 
     def _received(self, message: Tensor, received: Tensor, own: Tensor, mixing: Mixing) -> tuple[Tensor, Tensor, Tensor]:
+        """Returns the results of :meth:`_pushed` for some rows, from their own ``message`` and the ``received`` ones."""
         d = self.layout.d
         weight = torch.from_numpy(mixing.kept)[own, None].to(message.device) * from_bytes(message[:, d:], torch.float64)
         arrived = mixing.weights[own].to(message.device) * from_bytes(received[..., d:], torch.float64)[..., 0]  # [L, k]
@@ -93,7 +96,7 @@ class StochasticGradientPushConfig(GossipConfig):
     name: Literal["stochastic_gradient_push"] = "stochastic_gradient_push"
     runs: ClassVar = StochasticGradientPush
     push_sum: ClassVar[bool] = True
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = "the workers' weights must add up to their number"
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = "the workers' weights must add up to their number"
     topology: TopologyConfig = RandomPushConfig()
     """The topology: which workers send to which in a round."""

@@ -63,8 +63,8 @@ class NoLoCoConfig(GossipConfig):
 
     name: Literal["noloco"] = "noloco"
     runs: ClassVar = NoLoCo
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = ""
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = ""
     period: int = Field(50, ge=1)
     topology: TopologyConfig = RandomMatchingConfig()
     outer_lr: float = Field(0.7, gt=0)

@@ -59,8 +59,8 @@ class QuasiGlobalMomentumConfig(GossipConfig):
     """D-PSGD for workers with different data: the momentum follows whole rounds, not single gradients (arXiv 2102.04761)."""
 
     adds_flows: ClassVar[bool] = True
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = ""
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = ""
     name: Literal["quasi_global_momentum"] = "quasi_global_momentum"
     runs: ClassVar = QuasiGlobalMomentum
     momentum: float = Field(0.5, ge=0, lt=1)

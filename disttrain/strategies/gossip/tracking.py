@@ -22,7 +22,11 @@ from disttrain.worlds.world import World
 
 
 class GradientTracking(Gossip):
-    """Steps by the tracked mean gradient, then combines. In a round without an exchange each worker updates its y alone."""
+    """Steps by the tracked mean gradient y, then combines. In a round without an exchange, each worker updates its y alone.
+
+    Under DDP, :meth:`reduce` writes y on the gradient lane, during backward. :meth:`combine` mixes y in the training loop's
+    thread, after the step. So the two never overlap.
+    """
 
     vectors_sent = 2  # the parameters and the estimates
     states = ("tracked", "last")
@@ -60,5 +64,5 @@ class GradientTrackingConfig(GossipConfig):
     adds_flows: ClassVar[bool] = True
     name: Literal["gradient_tracking"] = "gradient_tracking"
     runs: ClassVar = GradientTracking
-    works_on_parts: ClassVar[bool] = True
-    bound_to_peers: ClassVar[str] = "its estimates add up over all workers, and a lost one takes its own with it"
+    supports_sharding: ClassVar[bool] = True
+    why_not_elastic: ClassVar[str] = "its estimates add up over all workers, and a lost one takes its own with it"

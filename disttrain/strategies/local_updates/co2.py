@@ -21,10 +21,10 @@ MOST_WARMUP_ROUNDS = 10
 
 
 class CO2(LocalUpdates):
-    """Workers continue from the anchor. What lands late is divided by the penalty Λ.
+    """Workers begin each round at the anchor. A mean delta that lands a round late is divided by the penalty Λ.
 
-    In the first ``waited_steps`` steps, nothing is late. Early in training the parameters move far in every round, so a late
-    delta costs most.
+    In the first ``waited_steps`` steps, workers wait for each exchange. Early in training the parameters move far in every round,
+    so a late delta costs most.
 
     On a quadratic, let each round contract the error by 1 − κ. An outer step with a delta that is a round old is then
     e' = (1 + β) e − (β + ακ/Λ) e⁻, which is stable only if ακ/Λ < 1 − β. (Without delay it is stable up to ακ = 2 (1 + β).) κ is

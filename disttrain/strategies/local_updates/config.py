@@ -17,7 +17,7 @@ class Landing(NamedTuple):
     """When and how a round's exchange reaches the workers."""
 
     delay: int = 0
-    """Local steps after the round."""
+    """The local steps from the round's end until its exchange lands."""
     fragments: int = 1
     mix: float = 0.0
     """The share of a worker's own parameters that stays, where a method resets them to the anchor."""
@@ -44,12 +44,12 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
 
     @property
     def outer(self) -> OuterStep:
-        """The outer step. This one averages the workers' parameters; a method with settings for it overrides this."""
+        """The outer step. The default averages the workers' parameters; a method with an outer optimizer overrides this."""
         return OuterStep()
 
     @property
     def landing(self) -> Landing:
-        """This one is at once, and of the whole model."""
+        """The way in which exchanges land. The default is at once, for the whole model."""
         return Landing()
 
     @property
@@ -72,7 +72,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
             raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
 
     def refuse_with_rows(self, **needs_whole_matrices: bool) -> None:
-        """Raises a ValueError under ``inner=fsdp`` if one of these settings is in use."""
+        """Raises a ValueError if a setting that needs whole matrices is used with ``inner=fsdp``, which shards their rows."""
         for name, is_used in needs_whole_matrices.items():
             if is_used and self.inner == "fsdp":
                 raise ValueError(f"{name}={getattr(self, name)} needs whole matrices, and inner=fsdp exchanges each member's "

@@ -1,4 +1,7 @@
-"""Methods that reset workers to the anchor, or move them towards it, when their exchange lands: at once, or in the next round."""
+"""Local SGD, SlowMo, DiLoCo and Streaming DiLoCo.
+
+When an exchange lands, these methods reset the workers to the anchor, or move them towards it.
+"""
 
 from typing import Any, ClassVar, Literal
 
@@ -35,7 +38,7 @@ class DiLoCo(LocalUpdates):
         return direction
 
     def drain(self, fragment: Fragment, steps: int) -> None:
-        """The landing moves the workers to the anchor. So an open round without steps after it has nothing to exchange."""
+        """Ends a fragment's training. A landing moves workers to the anchor, so only the steps after it need another exchange."""
         self.land(fragment)
         if steps > (self.delay if steps < self.steps else 0):  # in the first round nothing lands
             self.post(fragment, self.delta(fragment))

@@ -1,14 +1,17 @@
-"""The engine of local updates: workers train alone for a round, then exchange their changes, perhaps during the next round.
+"""The round loop of all local-update methods: workers train alone for a round, and then average their changes.
 
-The engine holds the common state of all methods: the anchor, from which rounds begin and which is equal on all workers; the outer
-momentum; and one pending reduction for each fragment, on a separate lane. It also has the timetable of rounds. A method defines
-what happens when a round closes, and when its reduction lands.
+A round of a fragment goes through three stages. Most methods have one fragment, with all parameters.
 
-Workers exchange the delta: parameters at the start minus parameters at the end of the round, in float32. If all workers began at
-the same anchor, the mean delta is equivalent to the mean of the parameters. But it has smaller rounding errors, and
-can be compressed.
+1. It *closes* after ``period`` steps. Each worker computes its delta, and *posts* it: it starts the exchange on a lane.
+2. The exchange is in flight, while training may go on for ``delay`` steps.
+3. The mean delta *lands*: the loop waits for it if necessary, and the outer step applies it to the anchor.
 
-Most methods have one fragment, with all parameters.
+The engine holds the state that all methods need. That is the anchor, which is the global model and equal on all workers, the
+outer momentum, one pending exchange for each fragment, and the timetable. A method defines what happens at a close and at a
+landing.
+
+A delta is the parameters at a round's start minus those at its end, in float32. If all workers began at the same anchor, the mean
+delta is equivalent to the mean of the parameters. But it has smaller rounding errors, and can be compressed.
 """
 
 from collections.abc import Sequence
@@ -35,6 +38,7 @@ from disttrain.worlds.messages import Attendance, Floats, Header, Message, lengt
 from disttrain.worlds.world import InFlight, Lane, World
 
 NOTING_STEPS = 2
+"""The steps at the start of a run in fragments that record which entries change: see ``CompressedMean.note_changes``."""
 NOT_FINITE = "some worker's parameters are not finite any more"
 TOO_LARGE = (
     "the mean update is over 1,000 times as large as the weights; check every worker's learning rate, or set the strategy's "
@@ -58,14 +62,21 @@ def _is_finite(mean: Tensor) -> Tensor:
 
 
 class LocalUpdates(HasBlocks, InRounds):
-    """The engine; a subclass defines :meth:`close`, and overrides :meth:`land` and :meth:`drain` if it does more in them."""
+    """The base of local-update methods. A subclass defines :meth:`close`, and may override :meth:`land` and :meth:`drain`.
+
+    Threads: :meth:`average` and the ``_average_*`` methods run as a job on the lane. The job reads the lent delta, and writes the
+    fragment's error feedback, but never touches the parameters or the anchor. All other methods run in the training loop's
+    thread. That includes :meth:`_receive`, which takes the job's result and commits the error feedback. No lock is needed,
+    because each fragment has its own error feedback, and at most one exchange in flight. In elastic and sharded runs, the jobs of
+    several fragments may be pipelined on threads of their own, of which only one computes at a time.
+    """
 
     one_result = True
     is_separable = False
-    """Whether each process of a sharded worker can run it on some of the parameters, and so compute the same."""
+    """Whether the method supports sharded workers: each process runs it on some parameters, with the same overall result."""
     groups: Groups | None = None
     home: torch.device | None = None
-    """The device of the anchor and all other state, and of the exchanges; None: that of the parameters."""
+    """The device of the anchor, of all other state, and of the exchanges. With None, it is the parameters' device."""
 
     def __init__(self, config: LocalUpdatesConfig) -> None:
         super().__init__(config)
@@ -83,7 +94,7 @@ class LocalUpdates(HasBlocks, InRounds):
         self.fragments = self.part.of(self.whole_fragments)
         self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")
-        if self.group_size > 1 and self.groups is None:  # the driver may have brought another kind
+        if self.group_size > 1 and self.groups is None:  # under inner=fsdp, the driver has set its own subclass
             self.groups = Groups(world, self.group_size)
         self.dtype = torch.promote_types(x.dtype, torch.float32)
         self.anchor = x[:1].to(self.home or x.device, self.dtype, copy=True)
@@ -94,7 +105,7 @@ class LocalUpdates(HasBlocks, InRounds):
             key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
             mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, may_drop=False, whole=whole.layout)
         self._headers: dict[int, Header] = {}  # of each fragment's latest exchange
-        self.context.soundness.lay_out_anew()
+        self.context.soundness.reset_scales()
         self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
@@ -113,7 +124,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def delay(self) -> int:
-        """Local steps from a round's end to the landing of its exchange, from 0 to ``period``."""
+        """The local steps from a round's end to the landing of its exchange, from 0 to ``period``."""
         return int(self.timetable.state[0, DELAY])
 
     @delay.setter
@@ -148,7 +159,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def steps(self) -> int:
-        """Local steps since the warm-up; negative during it."""
+        """The local steps since the warm-up; negative during it."""
         return int(self._steps) - self.config.warmup_steps
 
     @property
@@ -184,7 +195,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def _notes_changes(self) -> bool:
-        """Whether this step of a first round notes which entries have changed. In long rounds, a few steps show enough."""
+        """Whether this step of the first round records which entries have changed. In long rounds, a few steps show enough."""
         return bool(self._means) and (len(self.fragments) == 1 or self.steps <= NOTING_STEPS)
 
     def note_changes(self, fragment: Fragment) -> None:
@@ -196,7 +207,7 @@ class LocalUpdates(HasBlocks, InRounds):
     def close(self, fragment: Fragment) -> None:
         """Closes a fragment's round and starts its exchange.
 
-        Without a delay the exchange also lands here. With a delay of a whole round, the previous one does.
+        Without a delay, that exchange also lands here. With a delay of a whole round, the previous exchange lands here.
         """
         raise NotImplementedError(f"{type(self).__name__} must define close()")
 
@@ -207,7 +218,7 @@ class LocalUpdates(HasBlocks, InRounds):
             self.apply(fragment, mean)
 
     def drain(self, fragment: Fragment, steps: int) -> None:
-        """Lands a fragment's exchange, then closes its round, which is ``steps`` local steps old, without delay."""
+        """Ends a fragment's training: lands its exchange, then closes and lands its open round, which has ``steps`` steps."""
         self.land(fragment)
         if steps:
             self.post(fragment, self.anchor - self.x)
@@ -234,7 +245,7 @@ class LocalUpdates(HasBlocks, InRounds):
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
         header = self._headers[fragment.number] = self._describe(fragment)
-        gathers_once = self.groups is None and (not self._means or self._means[0].shows_deltas)
+        gathers_once = self.groups is None and (not self._means or self._means[0].is_decodable_alone)
         start = self.lane.start_pipelined if gathers_once else self.lane.start
         self._pending.post(fragment.number, start(self.average, self.lane, header, delta))
 
@@ -254,14 +265,14 @@ class LocalUpdates(HasBlocks, InRounds):
 
     def _average_compressed(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         compressed = self._means[header.fragment]
-        if header.update is not None and not compressed.shows_deltas:
+        if header.update is not None and not compressed.is_decodable_alone:
             header = header._replace(update=header.update._replace(norm=length_of(delta)))
         units, mean = compressed.layout.units, fresh_zeros(delta[:1], self.dtype)
         _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
         return Arrival(header.fragment, mean, finite, attendance)
 
     def _average_groups(self, groups: Groups, lane: World, header: Header, delta: Tensor) -> Arrival:
-        """A group counts by the work of all of its members."""
+        """Runs on the lane, and averages over replica groups. A group is weighted by the work of all its members."""
         weights = lane.weigh(header.work, self.group_size)
         delta, attendance = weights.scaled(delta, lane.positions // self.group_size), lane.everybody(weights)
         if self._means:
@@ -271,9 +282,11 @@ class LocalUpdates(HasBlocks, InRounds):
         return Arrival(header.fragment, mean, _is_finite(mean), attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
+        """Waits for a fragment's pending mean delta, and returns it; None if no exchange is pending."""
         return self._pending.take(fragment.number)
 
     def _receive(self, flight: InFlight) -> Tensor:
+        """Waits for an exchange, commits its error feedback, and returns its mean. Raises RuntimeError if training diverged."""
         number, mean, finite, attendance = flight.take()
         common = partial(self.fragments[number].of, self.anchor)
         if not finite & (attendance.is_guarded or self.context.soundness.is_bounded(number, common, mean, self.period)):
@@ -287,7 +300,7 @@ class LocalUpdates(HasBlocks, InRounds):
         return mean
 
     def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
-        """Runs when a mean has arrived, before it lands. In an elastic run, it may lack this worker's delta."""
+        """Runs when a mean has arrived, before it lands. In an elastic run, the mean may lack this worker's delta."""
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
         """Makes the outer step of a fragment's anchor; overwrites ``mean [1, d_f]``, and returns the step's direction."""
@@ -300,13 +313,13 @@ class LocalUpdates(HasBlocks, InRounds):
                 fragment.put(self.momentum, momentum)
         return direction
 
-    # --- what leaves the strategy ------------------------------------------------------------------------------------
+    # --- results, state and descriptions -----------------------------------------------------------------------------
 
     def evaluation(self) -> Tensor:
         """Returns the anchor; before the first round, the parameters themselves, which are equal."""
         if self.steps <= 0:
             return self.x[:1]
-        return self.anchor if self.dtype == self.x.dtype else self.anchor.cpu().to(self.x.dtype)  # a copy would cost a GPU
+        return self.anchor if self.dtype == self.x.dtype else self.anchor.cpu().to(self.x.dtype)  # a copy takes GPU memory
 
     def finish(self) -> Tensor:
         """Lands pending exchanges, closes open rounds, and returns the anchor. Training cannot continue afterwards."""
@@ -321,7 +334,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The anchor's length and, unless on a GPU, the duration of exchanges and the share of it that was hidden."""
+        """The anchor's norm and, except on a GPU, the duration of exchanges and the share of it that overlapped with steps."""
         values = self.part.norms(anchor_norm=self.evaluation() if self.dtype == self.x.dtype else self.anchor)
         if self._seconds_in_flight > 0 and self.x.device.type != "cuda":
             values["communication_seconds"] = self._seconds_in_flight
@@ -365,7 +378,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def _of_the_rows(self) -> dict[str, Tensor]:
-        """The state that is equal on all workers that exchange the same rows."""
+        """The state that is equal on all workers, or under ``inner=fsdp`` on all workers that hold the same rows."""
         states = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.shared.items()}
         return states | feedback | self._pending.state

@@ -1,4 +1,4 @@
-"""Fragments are parts of the parameters whose rounds close at steps of their own, so that their exchanges take turns."""
+"""Divides a model into fragments, whose rounds close at different steps, so that their exchanges take turns on the link."""
 
 import re
 from collections.abc import Iterator, Sequence

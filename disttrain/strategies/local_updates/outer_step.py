@@ -22,9 +22,9 @@ from disttrain.core.parameters import Layout
 from disttrain.optim.muon import iterated
 
 THIN = 128
-"""Up to this smaller side, as adapters have it, even a GPU that is slow in float64 hardly notices."""
+"""Matrices whose smaller side is at most this, as in adapters, are cheap in float64 even on a GPU that is slow at it."""
 STACK_SHARE, MOST_STACKED = 1 / 16, 2**22
-"""Limits for a stack, whose copies need memory: its share of the model, and its entries."""
+"""Limits for a stack of equal-shaped matrices, whose copies need memory: its share of the model, and its entries."""
 
 
 def isotropic(matrices: Tensor) -> Tensor:
@@ -32,7 +32,7 @@ def isotropic(matrices: Tensor) -> Tensor:
 
     Entries that are zero stay zero, because they may be frozen or pruned.
 
-    Anchors must stay equal on unlike hosts, and each round's rounding errors stay in them for ever. So this computes in float64.
+    Anchors must stay equal across hardware, and each round's rounding errors stay in them for ever. So this computes in float64.
     Large matrices on a GPU take float32 without TF32, and without the Gram matrix, whose errors would grow by 10⁵.
     """
     is_cheap = not matrices.is_cuda or min(matrices.shape[-2:]) <= THIN
@@ -77,7 +77,7 @@ def map_matrices_(
 
 @dataclass(frozen=True)
 class OuterStep:
-    """An outer learning rate α, a momentum β, and a limit for every entry of the direction, before it is multiplied by α."""
+    """The outer optimizer: SGD with rate α and momentum β. ``clip`` limits each entry before it is multiplied by α."""
 
     lr: float = 1.0
     momentum: float = 0.0
@@ -94,7 +94,7 @@ class OuterStep:
         return f"outer_lr {self.lr:.3g}{vectors}{momentum}" + (", isotropic" if self.isotropic else "")
 
     def shape_(self, mean: Tensor, layout: Layout, device: torch.device, model_entries: int) -> None:
-        """Makes the part of the step that depends on the parameters' shapes, in ``mean [1, d]``."""
+        """Applies the isotropic step and ``other_lrs``, which depend on the parameters' shapes, to ``mean [1, d]`` in place."""
         if self.isotropic:
             map_matrices_(isotropic, mean, layout, device, model_entries, self.strip_width)
         for unit in layout.units:

@@ -8,13 +8,14 @@ SINCE, PERIOD, DELAY = range(3)
 
 
 class Timetable:
-    """Rounds of ``period`` local steps, whose exchanges land ``delay`` steps late. Each fragment's close earlier by its lead.
+    """Rounds of ``period`` local steps, whose exchanges land ``delay`` steps after they close.
 
-    All follows from the number of steps, so there is nothing to save until :meth:`change` is called.
+    A fragment's rounds close earlier by its *lead*, so that the fragments take turns. Everything follows from the number of
+    steps, so there is nothing to save until :meth:`change` is called.
 
     Attributes:
-        state: int64 ``[1, 3 + 3 F]``. First the step from which these rounds count, the period and the delay. Then, for each
-            fragment, its lead, and the steps at which its last earlier round closed and lands.
+        state: int64 ``[1, 3 + 3 F]``. It begins with the step from which the rounds count, the period and the delay. Each of the
+            F fragments then has its lead, and the steps at which its last round before a change closed and lands.
     """
 
     def __init__(self, period: int, delay: int, leads: Sequence[int] = (0,)) -> None:
@@ -25,7 +26,7 @@ class Timetable:
         return [steps - closed for closed, _ in self._latest(steps)]
 
     def landings(self, steps: int) -> list[bool]:
-        """Returns for each fragment whether an exchange lands in this step. One that is due at a close lands as part of that."""
+        """Returns for each fragment whether an exchange lands in this step, other than as part of a round's close."""
         return [closed < lands == steps for closed, lands in self._latest(steps)]
 
     def _latest(self, steps: int) -> list[tuple[int, int]]:

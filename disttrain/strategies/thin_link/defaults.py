@@ -2,6 +2,8 @@
 
 AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
 so the outer learning rate is a power of n.
+
+``senders`` is the effective n of an exchange: 1 / Σw² for the workers' weights w. It is fractional if the weights differ.
 """
 
 from dataclasses import replace
@@ -13,10 +15,10 @@ from disttrain.strategies.optimizer_kind import Steps as Steps
 
 DECAYING = EF14(decay=0.95)
 DECAYING_IN_FRAGMENTS = EF14(decay=0.5)
-"""In a long round, a worker learns again much of what compression has left out. An error that lasted would count it twice."""
+"""In a long round, a worker learns again much of what compression has left out. A lasting error would count that twice."""
 PULL = 0.8
 GROWTH, MOST_OUTER_LR = 0.35, 2.0
-"""With a pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
+"""With the momentum pull, n workers have the outer learning rate n^0.35, up to the limit beyond which it can diverge."""
 FEW_ROUNDS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
 GROWTH_IN_FRAGMENTS, GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS = 0.27, 0.6, 1.8
@@ -30,7 +32,7 @@ GROWTH_AMONG_MANY = 0.18
 SHORT_ROUND = 16
 """In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
 FEWEST_STEPS_TO_REFINE = 256
-"""Refined steps make less way at first, and a shorter run ends before they catch up. This holds for ``auto``."""
+"""Refined steps make less progress at first, and a shorter run ends before they catch up. This holds for ``auto``."""
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
@@ -42,7 +44,9 @@ def has_adapters(layout: Layout) -> bool:
 
 
 def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
-    """Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step.
+    """Returns the default outer step of a run in fragments.
+
+    Adam's deltas are made isotropic. That shortens them, so their rate is higher. A single sender gets a plain step.
 
     Unequal senders count as two at least, because signs with a fast decay also shorten the deltas of the one that dominates.
     LoRA's adapters get no momentum: at their best learning rate, it can make a pair of workers worse than one.
@@ -59,7 +63,10 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
 
 
 def for_refined(senders: float, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
-    """Adam's refined deltas are about isotropic, and get Muon's step. Without a momentum, they bear a higher rate."""
+    """Returns the default outer step for Adam's refined deltas. They are about isotropic already, and get Muon's outer step.
+
+    Without a momentum, they tolerate a higher rate.
+    """
     if not 1 < senders <= MANY - 1:
         return for_fragments(senders, Steps.NORMALISED, period, total_steps, adapters)
     outer = for_fragments(senders, Steps.ISOTROPIC, period, total_steps, adapters)
@@ -69,9 +76,10 @@ def for_refined(senders: float, period: int, total_steps: int | None, adapters: 
 
 
 def _among_many(senders: float, steps: Steps) -> OuterStep:
-    """The mean of many deltas is far from isotropic, even with Muon. Once it is, matrices bear a higher rate, and vectors do not.
+    """Returns the default outer step for about eight senders or more.
 
-    Convolutions and stacked matrices are not made isotropic, and keep the rate of few senders.
+    The mean of many deltas is far from isotropic, even with Muon. Once it is made isotropic, matrices tolerate a higher rate, but
+    vectors do not. Convolutions and stacked matrices are not made isotropic, and keep the rate of few senders.
     """
     lr, momentum = AMONG_MANY[steps]
     lr *= (min(senders, MOST_MEASURED) / MANY) ** GROWTH_AMONG_MANY

@@ -12,7 +12,7 @@ from disttrain.worlds.world import CPU
 
 
 class LateRounds:
-    """Keeps the accounts of an ``engine`` that has begun.
+    """Connects a :class:`Backlog` to an ``engine`` that has begun. Only the training loop's thread calls it.
 
     Attributes:
         backlog: None if workers wait for every round, as they do outside elastic runs. Nothing is late then.
@@ -28,7 +28,7 @@ class LateRounds:
         return not (self._engine.config.waits or self._engine.world.elastic)
 
     def describe(self, header: Header) -> Header:
-        """Closes a fragment's account, and lets its delta count by the steps that it has."""
+        """Closes a fragment's round in the backlog, and returns the header with each delta weighted by the steps in it."""
         number, work, update = header
         if self.backlog is None or update is None:
             return header
@@ -43,7 +43,7 @@ class LateRounds:
         return ([], []) if self.backlog is None else self.backlog.land(fragment.number, self._engine.period)
 
     def steps_behind(self, fragment: Fragment, row: int) -> int:
-        """Returns the steps of a worker that a fragment of the anchor lacks, if the next tick leaves it behind; otherwise 0."""
+        """Returns how many of a worker's steps a fragment of the anchor lacks, or 0 if the next tick makes up for them."""
         if self.backlog is None:
             return 0
         account = self.backlog.rows[row][fragment.number]
@@ -58,7 +58,7 @@ class LateRounds:
                 self.backlog.clear(row, self._engine.steps)
 
     def rejoin(self, row: int) -> bool:
-        """Puts a worker that has loaded a snapshot on its anchor, or returns True if its own model has too much work in it."""
+        """Resets a worker that has loaded a snapshot to the anchor. Returns True instead if its own model has too much work."""
         if self.backlog is None:
             return False
         engine = self._engine
@@ -73,11 +73,15 @@ class LateRounds:
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def state(self, settled: list[int]) -> dict[str, Any] | None:
-        """``settled`` are the fragments whose means have arrived, and are saved too."""
+        """Returns the backlog for a checkpoint. ``settled`` are the fragments whose means have arrived, and are saved too."""
         return None if self.backlog is None else self.backlog.state() | {"tick": self._engine.steps, "settled": settled}
 
     def restore(self, saved: dict[str, Any] | None, settled: list[int]) -> None:
-        """Workers save at one step. The one that has written the shared state may have been at another tick then."""
+        """Restores the backlog from a checkpoint.
+
+        Workers save at the same step, but the writer of the shared state may have been at another tick. This worker is then set
+        apart.
+        """
         if self.backlog is None or saved is None:
             self.clear()
             return

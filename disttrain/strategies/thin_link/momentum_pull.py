@@ -1,6 +1,7 @@
-"""Lets each worker pull its optimizer's momentum towards the mean of all, which it estimates from its delta and the mean one.
+"""Lets each worker pull its optimizer's momentum towards the mean momentum of all workers.
 
-That sends nothing, and takes noise of its own small batches out of its steps.
+The worker estimates that mean from its own delta and the mean delta, so nothing more is sent. The pull removes some of the noise
+of the worker's small batches from its steps. It runs in the training loop's thread, when an exchange lands.
 """
 
 from math import prod
@@ -12,11 +13,11 @@ from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 
 
-class Pull:
-    """The pull of one optimizer.
+class MomentumPull:
+    """Applies the pull to one optimizer.
 
     Attributes:
-        places: each of its parameters that the engine has, with its row and place in the engine's vector.
+        places: maps each of the optimizer's parameters that the engine trains to its row and its unit in the engine's vector.
     """
 
     def __init__(self, optimizer: OrthogonalMomentum, engine: LocalUpdates) -> None:
@@ -27,7 +28,11 @@ class Pull:
         self.places = by_name | engine.whole_layout.places((each for each in parameters if each not in by_name), engine.x)
 
     def apply(self, fragment: Fragment, sent: Tensor, mean: Tensor, left_out: list[int], share: float) -> None:
-        """Takes the workers' deltas ``[L, d]``, a fragment's mean ``[1, d_f]``, and the rows that are not in it."""
+        """Pulls the momenta of a fragment's parameters by ``share`` of the way.
+
+        ``sent [L, d]`` has the workers' deltas, and ``mean [1, d_f]`` the fragment's mean. Rows that the mean has ``left_out``
+        are not pulled.
+        """
         here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
         starts = {unit.name: unit.offset for unit in self._whole_fragments[fragment.number].units}
         deltas, names, first_rows = {}, {}, {}

@@ -1,4 +1,4 @@
-"""Decides whether a strategy's state lives in the host's memory, because the GPU would be short of it."""
+"""Decides whether to offload a strategy's state to host memory, because the GPU would run short of memory."""
 
 import torch
 from torch import Tensor

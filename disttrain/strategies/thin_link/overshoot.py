@@ -1,4 +1,4 @@
-"""Notices that long outer steps overshoot: a mean delta then points back against the one before.
+"""Detects that large outer steps overshoot: a mean delta then points back against the previous one.
 
 That happens where workers come close to a minimum within a round, as in a regression. Language models stay far from it.
 """
@@ -13,8 +13,10 @@ LEAST_COSINE = -0.05
 """The limit for the running mean of the cosines. In the training of small language models, that is 0.1 to 0.3."""
 SMOOTHING = 0.6
 FAR_LR, AFTER_A_FAR_STEP = 2.0, -60.0
-"""A step with a higher rate can overshoot by several rounds' way, and the means on the way back point alike. So the running mean
-then begins at a value from which it needs eight rounds or more."""
+"""A step with a rate above ``FAR_LR`` can overshoot by the progress of several rounds, and the means on the way back then agree.
+
+So the running mean is reset to a value from which it needs eight rounds or more to recover.
+"""
 
 
 def sampled(entries: int) -> slice:
@@ -32,8 +34,11 @@ class Overshoot:
     def __init__(self, num_fragments: int) -> None:
         self.state = torch.zeros(1, num_fragments, 1 + SAMPLED, dtype=torch.float64, device="cpu")
 
-    def is_shown_by(self, number: int, mean: Tensor, lr: float = 1.0) -> bool:
-        """Takes a fragment's new mean ``[1, d_f]`` and its rate. The sums are exactly rounded, so all hosts answer alike."""
+    def detect(self, number: int, mean: Tensor, lr: float = 1.0) -> bool:
+        """Records a fragment's new mean ``[1, d_f]``, and returns whether outer steps with the rate ``lr`` overshoot.
+
+        The sums are exactly rounded, so all hosts get the same answer.
+        """
         now = mean[0, sampled(mean.shape[1])].to("cpu", torch.float64)
         before = self.state[0, number, 1 : 1 + len(now)]
         product, first, second = (math.fsum((a * b).tolist()) for a, b in ((now, before), (now, now), (before, before)))

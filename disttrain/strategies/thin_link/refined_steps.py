@@ -1,7 +1,8 @@
 """Refines the steps of AdamW and its kin: every few steps, a worker makes their sum isotropic. That sends nothing.
 
-Most of such a sum lies in a few directions. Signs would keep little of the others, so the outer step comes too late for them.
-`docs/explanations/second_machine.md` has the measurements.
+*Isotropic* means that all singular values of a matrix are about equal, as in Muon's steps. Most of an unrefined sum lies in a few
+directions. Signs would keep little of the others, so the outer step comes too late for them.
+`docs/explanations/second_machine.md` has the measurements. All code here runs in the training loop's thread.
 """
 
 import torch
@@ -16,7 +17,7 @@ from disttrain.strategies.thin_link import defaults
 from disttrain.strategies.thin_link.late_rounds import LateRounds
 
 STEPS = 4
-"""In a sum. Eight gain less, and two no more."""
+"""The steps in a refined sum. Eight steps gain less, and two gain no more."""
 
 
 def refined(sums: Tensor) -> Tensor:
@@ -32,7 +33,7 @@ def refined(sums: Tensor) -> Tensor:
 
 
 class Refiner:
-    """Refines what optimizers do to the live parameters ``x [L, d]``. Whoever else moves these moves ``start`` alike.
+    """Refines the optimizers' changes of the live parameters ``x [L, d]``. Any other change must be made to ``start`` too.
 
     Attributes:
         start: ``[L, d]`` on the device ``home``: the parameters without the steps that are not refined yet.
@@ -64,7 +65,7 @@ class RefinedSteps:
         self._has_steps_to_refine = False
 
     def expect_adams_steps(self, in_16_bits: bool) -> None:
-        """Weights in 16 bits would round a refined sum away."""
+        """Notes that the optimizer is like Adam. Weights in 16 bits are not refined, because rounding would undo it."""
         self._has_steps_to_refine = not in_16_bits
         self._provide_refiner()
 
@@ -80,7 +81,7 @@ class RefinedSteps:
 
     @property
     def moved(self) -> list[Tensor]:
-        """The vectors in which the engine makes each of its changes of the parameters."""
+        """The vectors that the engine must change together: the parameters, and the refiner's ``start`` if there is one."""
         return [self._engine.x] if self.refiner is None else [self._engine.x, self.refiner.start]
 
     @property
@@ -92,7 +93,7 @@ class RefinedSteps:
             self.refiner.start[rows].copy_(self._engine.x[rows])
 
     def before_tick(self) -> None:
-        """Sums follow each fragment's rounds, so that all of a delta is refined."""
+        """Refines the sums that are due. They are aligned with each fragment's rounds, so that all of a delta is refined."""
         engine = self._engine
         if self.refiner is not None and engine.steps >= 0:
             for fragment, age in zip(engine.fragments, engine.timetable.ages(engine.steps + 1), strict=True):
@@ -101,7 +102,7 @@ class RefinedSteps:
                         self._refine(fragment, row)
 
     def after_own_step(self, row: int) -> None:
-        """Sums follow the worker's own steps while the timetable is behind them."""
+        """Refines by the worker's own count of steps, while a late round keeps the timetable behind that count."""
         for fragment in () if self.refiner is None else self._engine.fragments:
             if (steps := self._late.steps_behind(fragment, row)) and steps % STEPS == 0:
                 self._refine(fragment, row)

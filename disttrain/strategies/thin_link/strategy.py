@@ -5,16 +5,16 @@ lands ``delay`` steps after the round. With A the anchor, D a worker's delta, an
 
     A ← A − αD̄        x ← x + D − αD̄
 
-So a worker takes back its own delta, and keeps what it has learned since. Nothing is counted twice, because the next delta is
-taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing LOSCAR-SGD's (arXiv
-2605.20866).
+So a worker replaces its own delta by the mean, and keeps what it has learned since the round closed. Nothing is counted twice,
+because the next delta is taken from the new anchor. The decayed error feedback is SparseLoCo's (arXiv 2508.15706), the landing
+LOSCAR-SGD's (arXiv 2605.20866).
 
 In fragments, each part of the model has such rounds of its own, and they close in turn (Streaming DiLoCo, arXiv 2501.18512).
 
 Uncompressed, with α = 1 and a whole round of delay, this is CoCoD-SGD (arXiv 1906.12043).
 
-In 16 bits, small steps move only a few weights, by whole units of their last bit. Signs need several rounds for such a delta, and
-workers cannot make up for what is dropped. So errors do not decay there, and the run ends with more exchanges.
+With weights in 16 bits, small steps move only a few weights, by whole units of their last bit. Signs need several rounds for such
+a delta, and workers cannot make up for what is dropped. So errors do not decay there, and the run ends with more exchanges.
 
 Workers also improve their own steps, for no bytes: see `momentum_pull.py` and `refined_steps.py`. The mean of such steps is
 shorter than each of them, so α grows with the number of workers. None of this is from a paper: see
@@ -44,7 +44,7 @@ from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.strategies.roles import TrainsOn
 from disttrain.strategies.thin_link import defaults, refined_steps
 from disttrain.strategies.thin_link.late_rounds import LateRounds
-from disttrain.strategies.thin_link.momentum_pull import Pull
+from disttrain.strategies.thin_link.momentum_pull import MomentumPull
 from disttrain.strategies.thin_link.offload import is_short_of_memory, state_bytes
 from disttrain.strategies.thin_link.overshoot import Overshoot, sampled
 from disttrain.strategies.thin_link.refined_steps import RefinedSteps
@@ -52,19 +52,25 @@ from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.world import CPU, InFlight, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
-"""The most exchanges at the end of a run with a compressor. Each sends what the one before has left out."""
+"""The most exchanges at the end of a run with a compressor. Each sends what the previous one has left out."""
 NEGLIGIBLE = 0.05
-"""These exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
+"""The last exchanges stop when a mean's largest entry is below this share of the largest in the whole run."""
 MOST_MISSES = 2
-"""A worker whose delta is left out of a round sends it with the next. After more rounds in a row, one that waits drops it."""
-LEFT_ALONE = 1.001
-"""The senders of a worker that trains on without the others. It keeps the outer step of two, so that the run keeps its rate."""
+"""A delta that is left out of a round is sent with the next. After more misses in a row, a worker without a backlog drops it."""
+LONE_SENDER = 1.001
+"""The number of senders if one worker trains on without the others. Just above 1, it keeps the outer step of two workers."""
 LONG = 0.0
-"""Stands for the senders of an exchange with a long delta, which gets a plain step."""
+"""A sentinel for the number of senders. It marks an exchange with a long delta, which gets a plain outer step."""
 
 
 class ThinLink(TrainsOn, LocalUpdates):
-    """Uses three parts that send nothing: `late_rounds.py`, `refined_steps.py` and `momentum_pull.py`."""
+    """The strategy ``thin_link``. It adds `late_rounds.py`, `refined_steps.py` and `momentum_pull.py` to the engine.
+
+    All methods of this class run in the training loop's thread. Only the inherited :meth:`average` runs on the lane.
+
+    Attributes:
+        sent: ``[L, d]``, the deltas D. A fragment's part is lent to the lane from its close until its mean is taken.
+    """
 
     is_separable = True
     temporary_copies = 2.0
@@ -74,7 +80,7 @@ class ThinLink(TrainsOn, LocalUpdates):
     fewest_steps_to_refine = 0
     """A new run that is shorter goes without ``refines_steps``; set it before :meth:`begin`."""
     in_16_bits = False
-    """Whether the run's first worker has such weights."""
+    """Whether the worker that has begun the run has weights in 16 bits."""
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         own = self.context.weights_have_16_bits or x.element_size() == 2
@@ -86,11 +92,11 @@ class ThinLink(TrainsOn, LocalUpdates):
         offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
         self.home = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
-        self._pulls: list[Pull] = []
-        self._run_pulls = False  # whether the run's first worker does, which decides the outer step of all
-        self._steps_are = defaults.Steps.PROPORTIONAL
+        self._pulls: list[MomentumPull] = []
+        self._run_has_pull = False  # whether the run's first worker pulls; that decides everybody's outer step
+        self._step_kind = defaults.Steps.PROPORTIONAL
         self._has_adapters = defaults.has_adapters(world.part.whole(layout))
-        self._ending: set[int] = set()  # the fragments whose exchanges are no rounds any more, and get a plain mean
+        self._ending: set[int] = set()  # the fragments in their last exchanges, which get a plain mean
         self._is_draining = False
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
@@ -101,7 +107,7 @@ class ThinLink(TrainsOn, LocalUpdates):
         self.backlog, self._refined = self._late.backlog, RefinedSteps(self, self._late, self._refines)
         if self.config.leaves_outer_step_open:  # the optimizer, and later rounds, may need it
             self.momentum = torch.zeros_like(self.anchor)
-        # D, while it is on its way. Few bits need no more than bfloat16: what it rounds off stays in x, for the next delta.
+        # bfloat16 is enough for a delta that is compressed to few bits. What it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
         self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
         self._overshoot = Overshoot(len(self.fragments))
@@ -116,14 +122,14 @@ class ThinLink(TrainsOn, LocalUpdates):
         if Steps.of(optimizer) is Steps.NORMALISED:
             self.expect_adams_steps()
         kind = self.context.soundness.optimizer or OptimizerKind.of(optimizer)
-        self._steps_are = kind.steps
+        self._step_kind = kind.steps
         may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows
-        self._run_pulls = kind.is_muon and may_pull
+        self._run_has_pull = kind.is_muon and may_pull
         if not isinstance(optimizer, OrthogonalMomentum):
             if self.config.momentum_pull and not kind.is_muon:
                 name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon and COSMOS, not for {name}: remove it")
-        elif may_pull and (pull := Pull(optimizer, self)).places:
+        elif may_pull and (pull := MomentumPull(optimizer, self)).places:
             self._pulls.append(pull)
         self._fit_outer(0)
 
@@ -147,22 +153,24 @@ class ThinLink(TrainsOn, LocalUpdates):
             self.outer = defaults.for_refined(senders, self.period, self.context.total_steps, self._has_adapters)
         elif self._chooses_long_steps:
             self.outer = defaults.for_fragments(
-                senders, self._steps_are, self.period, self.context.total_steps, self._has_adapters
+                senders, self._step_kind, self.period, self.context.total_steps, self._has_adapters
             )
         else:
-            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_pulls)
+            self.outer = config.outer if config.sets_outer_step else defaults.for_whole_models(senders, self._run_has_pull)
 
     def _is_plain(self, number: int) -> bool:
+        """Returns whether a fragment's mean is applied as it is, without an outer learning rate or momentum."""
         return number in self._ending or float(self._senders[0, number]) == LONG
 
     @property
     def _chooses_long_steps(self) -> bool:
-        return self.config.leaves_outer_step_open and self._steps_are is not defaults.Steps.PROPORTIONAL
+        """Whether the run chooses the outer step itself, usually with a rate above 1. SGD never gets such a step."""
+        return self.config.leaves_outer_step_open and self._step_kind is not defaults.Steps.PROPORTIONAL
 
     @property
     def _deltas_are_refined(self) -> bool:
-        """Whether those of the run's first worker are."""
-        return self._steps_are is defaults.Steps.NORMALISED and bool(self._refines) and not self.in_16_bits
+        """Whether the worker that has begun the run refines its deltas."""
+        return self._step_kind is defaults.Steps.NORMALISED and bool(self._refines) and not self.in_16_bits
 
     @property
     def _errors_fade(self) -> bool:
@@ -207,7 +215,7 @@ class ThinLink(TrainsOn, LocalUpdates):
         if self.delay == 0:
             self.land(fragment)
             if not self._misses[fragment.number]:
-                self._go_to_the_anchor(fragment)
+                self._reset_to_anchor(fragment)
 
     def _describe(self, fragment: Fragment) -> Header:
         number, work, update = self._late.describe(super()._describe(fragment))
@@ -215,18 +223,19 @@ class ThinLink(TrainsOn, LocalUpdates):
 
     def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
         number = fragment.number
-        least = LEFT_ALONE if self.backlog is not None and self._senders[0, number] != 1 else 1.0
+        least = LONE_SENDER if self.backlog is not None and self._senders[0, number] != 1 else 1.0
         self._senders[0, number] = LONG if attendance.has_long_delta else max(least, attendance.weights.effective_number)
         if self.backlog is not None:
             self.backlog.note_arrival(number, attendance.left_out)
             return
         self._misses[number] = self._misses[number] + 1 if attendance.left_out else 0
-        if attendance.left_out:  # it takes back nothing, so its work is part of its next delta
+        if attendance.left_out:  # with D = 0 its work stays in x, and is part of its next delta
             fragment.of(self.sent).zero_()
         if self._misses[number] > MOST_MISSES:
-            self._go_to_the_anchor(fragment)
+            self._reset_to_anchor(fragment)
 
     def apply(self, fragment: Fragment, mean: Tensor) -> Tensor:
+        """Lands a fragment's mean: makes the outer step of the anchor, and moves each worker by x ← x + D − αD̄."""
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
         self._latest[:, fragment.number] = self.world.site.max(torch.maximum(-low, high))
         self._largest[:, fragment.number].clamp_(min=self._latest[:, fragment.number])
@@ -241,7 +250,7 @@ class ThinLink(TrainsOn, LocalUpdates):
         self.outer.shape_(mean, fragment.layout, self.x.device, self.whole_layout.d)
         direction = super().apply(fragment, mean)
         sent = fragment.of(self.sent)
-        for row in left_out:  # it takes back nothing, so its work is part of its next delta
+        for row in left_out:  # with D = 0 its work stays in x, and is part of its next delta
             sent[row].zero_()
         for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
             shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
@@ -250,28 +259,28 @@ class ThinLink(TrainsOn, LocalUpdates):
             for x in map(fragment.of, self._refined.moved):
                 x[:, piece].add_(shift.to(x.device))
         if self._errors_fade and float(self._senders[0, fragment.number]) == LONG and fragment.number not in self._ending:
-            self._keep_what_was_not_sent(fragment)
+            self._move_errors_into_models(fragment)
         return direction
 
     def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
-        return self._overshoot.is_shown_by(fragment.number, self.part.sample(fragment, mean, sampled), self.outer.lr)
+        return self._overshoot.detect(fragment.number, self.part.sample(fragment, mean, sampled), self.outer.lr)
 
-    def _keep_what_was_not_sent(self, fragment: Fragment) -> None:
-        """Moves the errors of long deltas into the workers' models. They would fade before they are learned again."""
+    def _move_errors_into_models(self, fragment: Fragment) -> None:
+        """Moves the compression errors of long deltas into the workers' models. As errors, they would decay too soon."""
         compressed = self._means[fragment.number]
         for x in map(fragment.of, self._refined.moved):
             for unit in compressed.layout.units:
                 unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
         compressed.forget_errors()
 
-    def _go_to_the_anchor(self, fragment: Fragment) -> None:
+    def _reset_to_anchor(self, fragment: Fragment) -> None:
         for x in map(fragment.of, self._refined.moved):
             x.copy_(fragment.of(self.anchor))
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def finish(self) -> Tensor:
-        """Drains all fragments side by side, so that their last exchanges do not wait for each other's latency."""
+        """Drains all fragments concurrently, so that their last exchanges do not wait for each other's latency."""
         ages = self.timetable.ages(self.steps) if self.steps > 0 else []
         for _ in zip_longest(*map(self._draining, self.fragments, ages)):
             pass
@@ -284,7 +293,7 @@ class ThinLink(TrainsOn, LocalUpdates):
     def _draining(self, fragment: Fragment, steps: int) -> Iterator[None]:
         """Lands what is pending and closes the open round. Further exchanges send what its compression has left out.
 
-        It yields whenever an exchange has started.
+        The generator yields whenever an exchange has started, so that :meth:`finish` can interleave the fragments.
 
         If errors fade, the anchor moves to about the mean of the workers' models, without an outer step. Old errors are dropped,
         because workers have made up for them. A pending exchange moves only the anchor: no step is left to make up for its error.
@@ -311,7 +320,7 @@ class ThinLink(TrainsOn, LocalUpdates):
             if self.part.has_all_rows and (self._latest <= NEGLIGIBLE * self._largest)[0, fragment.number]:
                 break  # workers with other rows would disagree
 
-    # --- other weights -----------------------------------------------------------------------------------------------
+    # --- when the weights are replaced -------------------------------------------------------------------------------
 
     def join(self) -> None:
         super().join()
@@ -335,7 +344,7 @@ class ThinLink(TrainsOn, LocalUpdates):
         self._is_draining = False
         self._largest.zero_()
 
-    # --- what leaves the strategy ------------------------------------------------------------------------------------
+    # --- state and descriptions --------------------------------------------------------------------------------------
 
     @property
     def lag(self) -> int:
@@ -356,7 +365,7 @@ class ThinLink(TrainsOn, LocalUpdates):
     def description(self) -> str:
         notes = [super().description]
         chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
-        if self._pull or self._run_pulls or self.num_fragments > 1:
+        if self._pull or self._run_has_pull or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
         notes.append(self._refining_note)
         if self.backlog is not None:
@@ -386,7 +395,7 @@ class ThinLink(TrainsOn, LocalUpdates):
     @property
     def shared(self) -> dict[str, Tensor]:
         largest = {"largest": self._largest} if self._means else {}
-        counts_senders = self._run_pulls or self.num_fragments > 1 or not self.config.waits
+        counts_senders = self._run_has_pull or self.num_fragments > 1 or not self.config.waits
         senders = {"senders": self._senders} if counts_senders else {}
         choices = {"timetable": self.timetable.state, "refines": self._refines} if self.may_retime else {}
         overshoot = {"last_means": self._overshoot.state} if self.num_fragments > 1 else {}
@@ -475,7 +484,7 @@ class ThinLinkConfig(LocalUpdatesConfig):
 
     @property
     def mean_compressor(self) -> Compressor:
-        """Two bits in place of signs. The errors of workers' own signs average out, and those of the mean do not."""
+        """The mean's compressor: two bits in place of signs. The workers' errors average out, but the mean's does not."""
         return LowBit(bits=2, block=self.compressor.block) if isinstance(self.compressor, ScaledSign) else self.compressor
 
     def check_settings(self) -> None:

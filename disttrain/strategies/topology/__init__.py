@@ -1,11 +1,11 @@
-"""Topologies: who hears from whom in each round, as a pure function of the round's number, the same on every worker.
+"""Topologies: who receives from whom in each round of gossip. Each is a pure function of the round, the same on every worker.
 
     topology = disttrain.strategies.topology.BaseGraphConfig().build(33)
-    topology.round(t)           # a Mixing, for World.exchange: whom each worker hears from, and with what weight
+    topology.round(t)           # a Mixing, for World.exchange: each worker's senders, and their weights
     topology.period, topology.fan_out, topology.symmetric
     topology.round(t).matrix()  # dense, for inspection
 
-docs/explanations/gossip.md says which one to take.
+`base.py` has the interface, and `kinds.py` the graphs. `docs/explanations/gossip.md` says which graph to take.
 """
 
 from disttrain.strategies.topology.base import Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites, topologies

@@ -1,6 +1,6 @@
 """The interface of a topology: a pure function from a round's number to its mixing, the same on every worker.
 
-**A mixing round** says who hears from whom, and with what weight. Worker i moves towards what its k peers sent,
+**A mixing round** says who receives from whom, and with what weight. Worker i moves towards what its k peers sent,
 
     x_i ← x_i + Σ_k w_ik (x_k − x_i),
 
@@ -44,7 +44,7 @@ class Links(NamedTuple):
 
 
 def both_ways(pairs: Ints, weights: float | Floats) -> Links:
-    """Links in both directions for ``pairs [m, 2]``, each given once; ``weights`` is ``[m]``, or one number for all."""
+    """Returns links in both directions for ``pairs [m, 2]``, each given once; ``weights`` is ``[m]``, or one number for all."""
     forth, back = pairs[:, 0], pairs[:, 1]
     once = np.broadcast_to(np.asarray(weights, dtype=np.float64), len(pairs))
     return Links(np.concatenate([forth, back]), np.concatenate([back, forth]), np.concatenate([once, once]))
@@ -58,14 +58,14 @@ def together(parts: Iterable[Links]) -> Links:
 
 @dataclass(frozen=True, eq=False)
 class Mixing(MixingRound):
-    """A round for ``World.exchange``, with the weights of what is heard."""
+    """A round for ``World.exchange``, with the weight that each worker gives to each message that it receives."""
 
     weights: Tensor
     """float64 ``[size, k]``: the weight that worker i gives to each of its ``senders``; 0 for itself."""
 
     @classmethod
     def of(cls, size: int, links: Links) -> Self:
-        """Build the round of ``size`` workers from different links; a worker's senders are in ascending order."""
+        """Builds the round of ``size`` workers from different links; a worker's senders are in ascending order."""
         order = np.lexsort((links.senders, links.receivers))
         receivers, sent_by, given = links.receivers[order], links.senders[order], links.weights[order]
         received = np.bincount(receivers, minlength=size)
@@ -88,7 +88,7 @@ class Mixing(MixingRound):
 
     @property
     def degree(self) -> int:
-        """The largest number of peers that a worker hears from."""
+        """The largest number of peers that a worker receives from."""
         return int(np.bincount(self.links.receivers, minlength=self.size).max())
 
     @property
@@ -113,12 +113,12 @@ class Mixing(MixingRound):
         return bool(np.abs(1 - received - self.kept).max(initial=0) <= 1e-12)
 
     def only(self, kept: Tensor) -> "Mixing":
-        """The round with the links in the mask ``kept [size, k]``. The weight of a cut link returns to whoever gave it."""
+        """Returns the round with only the links in ``kept [size, k]``. The weight of a cut link returns to whoever gave it."""
         themselves = torch.arange(self.size, device="cpu")[:, None]
         return Mixing(torch.where(kept, self.senders, themselves), torch.where(kept, self.weights, 0.0))
 
     def matrix(self) -> Floats:
-        """W, float64 ``[size, size]``, whose columns sum to 1; row i has the weights that worker i gives to everybody."""
+        """Returns W, float64 ``[size, size]``, whose columns sum to 1. Row i has the weights that worker i gives to all."""
         receivers, senders, weights = self.links
         W = np.diag(self.kept)
         W[receivers, senders] = weights
@@ -126,13 +126,15 @@ class Mixing(MixingRound):
 
 
 def in_sites(mixing: Mixing, members: int) -> Mixing:
-    """Expand a round of groups to their consecutive ``members``: each hears from those at its own place in other groups."""
+    """Expands a round between groups to their ``members``. Each member receives from its counterparts in the other groups."""
     places = torch.arange(members, device="cpu")[None, :, None]
     senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
     return Mixing(senders, mixing.weights.repeat_interleave(members, 0))
 
 
 class Topology:
+    """A sequence of mixing rounds for ``size`` workers. A subclass defines :meth:`round`."""
+
     period: int | None = None
     """The number of rounds after which they repeat; None: every round is drawn."""
 
@@ -149,7 +151,7 @@ class Topology:
 
     @cached_property
     def symmetric(self) -> bool:
-        """Whether in every round a worker is heard by the peers that it hears from, with the same weights."""
+        """Whether in every round a worker sends to the peers that it receives from, with the same weights."""
         return all(mixing.is_symmetric for mixing in self._typical)
 
     @property
@@ -164,7 +166,7 @@ class Topology:
 
 
 class Periodic(Topology):
-    """A topology whose rounds are given, and repeat; without any, nobody ever hears from anybody."""
+    """A topology whose rounds are given, and repeat; without any rounds, no worker ever sends."""
 
     def __init__(self, name: str, size: int, *rounds: Links) -> None:
         super().__init__(name, size)
@@ -182,7 +184,12 @@ def check_keeps_mean(topology: Topology) -> None:
 
 class TopologyConfig(ComponentConfig):
     def build(self, size: int, seed: int = 0) -> Topology:
-        """The topology of ``size`` workers; ValueError if there is none. ``seed`` is the run's, for topologies that draw."""
+        """Returns the topology, or raises ValueError if there is none for this number of workers.
+
+        Args:
+            size: the number of workers.
+            seed: the run's seed, for topologies that draw their rounds at random.
+        """
         raise NotImplementedError(f"{type(self).__name__} must define build()")
 
 

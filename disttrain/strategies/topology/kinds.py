@@ -1,4 +1,4 @@
-"""Topologies with given rounds: graphs whose rounds are all the same, and others in which a worker hears from one peer at a time.
+"""The built-in topologies: static graphs, one-peer and random graphs that change in every round, and base-(k+1) graphs.
 
 An undirected graph gets Metropolis–Hastings weights, w_ij = 1 / (1 + max(d_i, d_j)), where d are degrees: symmetric and doubly
 stochastic on any graph. With one peer at a time, workers take the mean of two.
@@ -51,7 +51,7 @@ from disttrain.strategies.topology.base import (
 
 
 def metropolis(name: str, n: int, pairs: Ints) -> Topology:
-    """The undirected graph of ``pairs [m, 2]``, without repeated pairs and those of a worker with itself."""
+    """Returns the undirected graph of ``pairs [m, 2]``, with Metropolis–Hastings weights. Drops duplicates and self-loops."""
     low, high = pairs.min(1, initial=n), pairs.max(1, initial=0)
     numbers = np.unique((low * n + high)[low != high])  # of rows, unique() is 50 times slower
     pairs = np.stack(np.divmod(numbers, n), 1)
@@ -202,12 +202,12 @@ class RandomPushConfig(TopologyConfig):
 
 
 class RandomPush(Topology):
-    """Rounds whose matrices' columns sum to 1, but not their rows: some workers hear from many, and some from nobody.
+    """Rounds whose matrices' columns sum to 1, but not their rows: some workers receive from many, and some from nobody.
 
     In each round every worker keeps 1/(k + 1) of itself, and pushes as much to each of k others that it draws.
 
     The draw is that of "Epidemic Learning: Boosting Decentralized Learning with Randomized Communication" (arXiv 2310.01972), in
-    which receivers take the plain mean of what they hear. With small k many hear from nobody for some rounds, and what they keep
+    which receivers take the plain mean of their messages. With small k many receive nothing for some rounds, and what they keep
     dwindles: among 32 workers weights are below 1/20 in a hundredth of all rounds with k = 1, and below 1/10 with k = 2.
     """
 
@@ -224,7 +224,7 @@ class RandomPush(Topology):
 
 
 def drawn(keys: Tensor, k: int, m: int) -> Tensor:
-    """k different numbers below m for each of the ``keys [n]``, int64 ``[n, k]``; all sets are equally likely.
+    """Draws k different numbers below m for each of the ``keys [n]``: int64 ``[n, k]``. All sets are equally likely.
 
     R. W. Floyd's algorithm (Bentley, "Programming pearls: a sample of brilliance", 1987): k draws, and no list of all m.
     """
@@ -247,7 +247,7 @@ def composed_rounds(workers: Ints, k: int) -> Rounds:
 
 
 def simple_base_rounds(workers: Ints, k: int) -> Rounds:
-    """Construction 2."""
+    """Construction 2 of the module's docstring: the simple base graph."""
     if smooth_part(len(workers), k + 1) == len(workers):
         return hyper_hypercube_rounds(workers, k)
     blocks = blocks_by_digit(workers, k + 1)
@@ -279,7 +279,7 @@ def meeting(block: Ints, later: Ints, k: int) -> Links:
 
 
 def hyper_hypercube_rounds(workers: Ints, k: int) -> Rounds:
-    """Construction 1; no rounds for one worker."""
+    """Construction 1 of the module's docstring: the hyper-hypercube. One worker needs no rounds."""
     factors = fewest_factors(len(workers), k + 1)
     assert factors is not None, "callers give a number whose prime factors are at most k + 1"
     grid = workers.reshape(factors)
@@ -287,20 +287,20 @@ def hyper_hypercube_rounds(workers: Ints, k: int) -> Rounds:
 
 
 def means(groups: Ints) -> Links:
-    """Every row of ``groups [g, f]`` takes its mean."""
+    """Returns the links by which the workers in each row of ``groups [g, f]`` take their mean."""
     one, other = np.triu_indices(groups.shape[1], 1)
     pairs = np.stack([groups[:, one].ravel(), groups[:, other].ravel()], 1)
     return both_ways(pairs, 1 / groups.shape[1])
 
 
 def side_by_side(sequences: Sequence[Rounds]) -> Rounds:
-    """Rounds of different workers side by side; shorter sequences repeat until the longest one ends."""
+    """Merges the rounds of disjoint sets of workers. Shorter sequences repeat until the longest one ends."""
     longest = max(len(sequence) for sequence in sequences)
     return [together(each[t % len(each)] for each in sequences if each) for t in range(longest)]
 
 
 def blocks_by_digit(workers: Ints, base: int) -> list[Ints]:
-    """Cut the workers by the digits of their number: for each digit a > 0 at place p, ``[a, base^p]``; larger places first."""
+    """Cuts the workers by the digits of their number: for each digit a > 0 at place p, ``[a, base^p]``; larger places first."""
     blocks, start = [], 0
     for place in reversed(range(len(workers).bit_length())):
         digit = len(workers) // base**place % base
