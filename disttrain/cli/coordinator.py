@@ -10,7 +10,7 @@ from functools import partial
 from pydantic import ValidationError
 
 from disttrain.compression.coordinator_mean import PayloadAverager, can_average
-from disttrain.compression.robust_means import MeanConfig, OwnersMean
+from disttrain.compression.robust_means import MeanConfig, StoredMeanConfig
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.private.owner import admitting, declare_over
@@ -55,7 +55,7 @@ def _serve_an_attempt(store: Store, timeouts: Timeouts, given: MeanConfig | None
     if run_state.is_private and run_state.spec.config:
         run_state.stop_following()
         raise UserError("this is a federated run, which `disttrain federated` coordinates: start that command again")
-    connection, mean = run_state.connection, OwnersMean(run_state, given)
+    connection, mean = run_state.connection, StoredMeanConfig(run_state, given)
     kind = partial(PrivateCoordinator, can_average=can_average) if store.is_private else Coordinator
     coordinator = kind(run_state, lambda codec_spec: _averager_for(codec_spec, mean.read()))
     coordinator.on_record = _Progress(connection, mean).note
@@ -87,7 +87,7 @@ def _await_the_run(store: Store, timeouts: Timeouts) -> None:
         logger.info("waiting for the run's first site")
         connection = Connection(store, timeouts)
         schedule = PollSchedule(connection.clock.monotonic(), timeouts.silence, shortest=timeouts.heartbeat)
-        while connection.look(name, schedule) is None:
+        while connection.poll(name, schedule) is None:
             if store.is_private:  # its owner may begin a new log meanwhile
                 name = name_of_spec(connection.first_free("attempt/", 0))
 
@@ -105,7 +105,7 @@ class _Progress:
     The coordinator's thread calls ``note`` for each round that it closes.
     """
 
-    def __init__(self, connection: Connection, mean: OwnersMean) -> None:
+    def __init__(self, connection: Connection, mean: StoredMeanConfig) -> None:
         self._mean = mean
         self._is_private = connection.store.is_private
         self._clock = connection.clock

@@ -74,7 +74,7 @@ def _detect_launcher(environment: Mapping[str, str]) -> tuple[RankInfo, Any, Dia
             world = mpi.import_mpi()
             mpi.refuse_wrong_mpi(environment, world.size)
             info = mpi.rank_info(world)
-            return info, mpi.introduce(world, info), _launcher(info)
+            return info, mpi.set_up_rendezvous(world, info), _launcher(info)
         info = RankInfo.from_environment(environment)
     except UserError as error:
         return RankInfo(), None, Diagnosis("launcher", False, str(error), needed=True)

@@ -83,7 +83,7 @@ def _export_parent(saved: Path) -> Path:
 
 
 def _from_adapter(saved: Path, home: Path, adapter: bool) -> TrainedModel:
-    if kind := trainers_folder.other_task(saved):
+    if kind := trainers_folder.non_causal_task(saved):
         raise UserError(f"{saved} holds an adapter for {kind}, and only those of causal language models can be exported. Load it "
                         "with peft's AutoPeftModel.from_pretrained(), whose merge_and_unload() gives a whole model")  # fmt: skip
     model = HuggingFaceConfig(path=str(saved.absolute()))
@@ -107,9 +107,9 @@ def _copy_model(saved: Path, home: Path, output: Path | None, adapter: bool) -> 
     """Copies a whole model of any kind as it is."""
     if adapter:
         raise UserError(f"--adapter: {saved} holds a whole model, and no adapter: export it without --adapter")
-    if not trainers_folder.is_trainers(saved):
+    if not trainers_folder.is_trainer_folder(saved):
         raise UserError(f"{saved} needs no export: it holds a model in Hugging Face's format. Load it with from_pretrained()")
-    kind, folder = trainers_folder.other_task(saved), new_output(output, "transformers", home)
+    kind, folder = trainers_folder.non_causal_task(saved), new_output(output, "transformers", home)
     for file in {file for pattern in MODEL_FILES for file in saved.glob(pattern)}:
         (folder / file.relative_to(saved)).parent.mkdir(exist_ok=True)
         shutil.copyfile(file, folder / file.relative_to(saved))

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from disttrain.core.consensus import Mergeability, consensus_distance, is_averaged, merge
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.frozen_base import before_loading, leave_out_frozen, left_out, stands_for
+from disttrain.core.frozen_base import before_loading, leave_out_frozen, left_out, verify_base_hash
 from disttrain.core.parameters import first_difference, sha256_of, train_only
 from disttrain.core.random import seed_model
 from disttrain.driver.model_state.buffers import Policy, choice_of, settle_buffers
@@ -52,7 +52,7 @@ def merge_runs(
     policy: Policy = buffers or config.strategy.buffers
     start_cpu(config.launch.threads, local_world_size=1)
     corpus, module, evaluate, models = _build(models)
-    for text in doubts(models, corpus.task):
+    for text in merge_warnings(models, corpus.task):
         warn(text)
     display.say(f"data      {corpus.description}")
     if running := choice_of(policy, module):
@@ -80,7 +80,7 @@ def _build(models: Sequence["SavedModel"]) -> tuple[Corpus, nn.Module, Evaluate,
         if config.training.trainable:
             train_only(module, config.training.trainable)
         leave_out_frozen(module)
-        refuse_misfits(models, module)
+        check_same_tensors(models, module)
         models = _completed(models, module)
         if objective.num_references:
             config.initialise(module)
@@ -151,9 +151,9 @@ def _write(folder: RunFolder, module: nn.Module, config: RunConfig, metadata: di
     write_atomically(folder.path / "merge.json", to_json(metadata | report.facts() | {"weights_sha256": digest}, indent=2) + "\n")
 
 
-DECIDE_WEIGHTS = ("model", "training.seed", "training.initial_weights")
+INITIAL_WEIGHT_KEYS = ("model", "training.seed", "training.initial_weights")
 """The config keys that determine a model's initial weights."""
-DECIDE_MEASURE = ("model", "data", "objective")
+EVALUATION_KEYS = ("model", "data", "objective")
 """The config keys that determine how a model is evaluated."""
 
 
@@ -220,28 +220,28 @@ def _config(run: Path) -> RunConfig:
     return config
 
 
-def refuse_misfits(models: Sequence[SavedModel], module: nn.Module) -> None:
+def check_same_tensors(models: Sequence[SavedModel], module: nn.Module) -> None:
     """Raises UserError unless all models have exactly the tensors of ``module``, which was built from the first one's config."""
     parameters, buffers = parameters_and_buffers(module)
     for model in models:
         with users_mistakes(f"{model.name}: "):
-            base = stands_for(module, model.state, model.base_hash)
+            base = verify_base_hash(module, model.state, model.base_hash)
         stored = {name: parameter for name, parameter in parameters.items() if name not in base}
         if found := first_difference(stored | buffers, model.state):
             differs = f"{found[0]} is {found[1]} there, and {found[2]} here"
             raise UserError(f"{model.name} is not the model that {models[0].name}'s config.yaml describes: {differs}")
 
 
-def doubts(models: Sequence[SavedModel], task: Task) -> list[str]:
+def merge_warnings(models: Sequence[SavedModel], task: Task) -> list[str]:
     """Returns warnings about merging models that began from different weights, or were trained for different tasks."""
     first, found = models[0], []
-    if changed := next(filter(None, (_changed(first, other, DECIDE_MEASURE) for other in models[1:])), ""):
+    if changed := next(filter(None, (_changed(first, other, EVALUATION_KEYS) for other in models[1:])), ""):
         found.append(f"{changed}: all are measured, and the merged one is written, as {first.name} has it")
-    suspects = [other for other in models[1:] if _changed(first, other, DECIDE_WEIGHTS)]
+    suspects = [other for other in models[1:] if _changed(first, other, INITIAL_WEIGHT_KEYS)]
     initial = _initial_sha256(first.config, task) if suspects else ""
     # Weights are drawn again and compared, because a model that was loaded from elsewhere is the same whatever the seed.
     if apart := next((other for other in suspects if _initial_sha256(other.config, task) != initial), None):
-        changed = _changed(first, apart, DECIDE_WEIGHTS)
+        changed = _changed(first, apart, INITIAL_WEIGHT_KEYS)
         found.append(f"{first.name} and {apart.name} began from different weights ({changed}): the mean of such models is noise")
     return found
 

@@ -41,7 +41,7 @@ class Encoded(Codec):
         parts = zip(self.split(row[None]), self.runs, strict=True)
         return math.hypot(*(self.compressor.norm_of(part[:, 0], size) for part, (_, size) in parts))
 
-    def recipe(self, rows: Tensor) -> CodecSpec | None:
+    def codec_spec(self, rows: Tensor) -> CodecSpec | None:
         return codec_spec_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:

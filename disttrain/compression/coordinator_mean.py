@@ -24,7 +24,7 @@ from disttrain.compression.robust_means import PLAIN, MeanConfig, norms_of
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.messages import length_of
-from disttrain.worlds.weighing import Weights, norm_beside_work, without_work
+from disttrain.worlds.weighing import Weights, norm_without_work, without_work
 from disttrain.worlds.world import CPU
 
 MEMORY_SHARE = 1 / 4
@@ -100,7 +100,7 @@ class PayloadAverager:
     def norm_of(self, payload: Payload) -> float:
         try:
             message = self._rows([payload])[0]
-            return norm_beside_work(self._norm_of, message) if self._spec.has_work else self._norm_of(message)
+            return norm_without_work(self._norm_of, message) if self._spec.has_work else self._norm_of(message)
         except IndexError:
             return math.nan
 

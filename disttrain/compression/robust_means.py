@@ -9,8 +9,8 @@
 The trimmed mean is that of "Byzantine-Robust Distributed Learning" (arXiv 1803.01498), which has no weights. Medians and trimming
 count sites here, and not their weights, since a weight is only a claim. Sites of weight 0 count for nothing at all.
 
-The run's owner chooses the mean. :class:`OwnersMean` keeps that choice in the store, so that a spare or restarted coordinator
-cannot forget it.
+The run's owner chooses the mean. :class:`StoredMeanConfig` keeps that choice in the store, so that a spare or restarted
+coordinator cannot forget it.
 """
 
 import math
@@ -144,7 +144,7 @@ def _trimmed_mean(rows: Tensor, shares: Sequence[float], num_trimmed: int) -> Te
 PREFIX = "averaging/"
 
 
-class OwnersMean:
+class StoredMeanConfig:
     """Keeps the owner's choice of mean in the store, and warns whenever that mean cannot protect the run.
 
     A ``given`` mean replaces the stored one. Only the thread that runs the coordinator calls this class.

@@ -51,7 +51,7 @@ def needs_extra(extra: str, what: str) -> UserError:
     return UserError(f"{what} needs the packages of the extra `{extra}`: {install_hint(extra)}")
 
 
-def tell_plainly(error: UserError) -> None:
+def exit_without_traceback(error: UserError) -> None:
     """Makes a script that does not catch ``error`` end with its message alone, and with exit code 2."""
     show = sys.excepthook
 

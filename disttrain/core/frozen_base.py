@@ -61,7 +61,7 @@ def sha256_of_base(module: nn.Module, names: Collection[str]) -> str:
     """Returns the hash of some pretrained parameters, which is computed once; empty if there are none."""
     hashes, key = base_of(module).hashes, frozenset(names)
     if key and key not in hashes:
-        hashes[key] = sha256_of_values({plain_name(name): p for name, p in module.named_parameters() if name in key})
+        hashes[key] = sha256_of_values({name_without_peft(name): p for name, p in module.named_parameters() if name in key})
     return hashes.get(key, "")
 
 
@@ -77,12 +77,12 @@ def sha256_of_values(tensors: Mapping[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-def plain_name(name: str) -> str:
+def name_without_peft(name: str) -> str:
     """Returns the name that a parameter had before ``peft`` wrapped its module."""
     return re.sub(r"\.(base_layer|original_module|modules_to_save\.default)(?=\.)", "", name)
 
 
-def stands_for(module: nn.Module, stored: Collection[str], sha256: str) -> set[str]:
+def verify_base_hash(module: nn.Module, stored: Collection[str], sha256: str) -> set[str]:
     """Returns the names of the pretrained parameters that a file has replaced by the hash ``sha256``.
 
     ``stored`` names the parameters that the file does hold. Raises a UserError if the module's values do not match the hash.
@@ -109,7 +109,7 @@ def before_loading(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
     base.left_out -= changed.keys()
 
 
-def take_out_changed(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
+def remove_changed_from_base(module: nn.Module, stored: Mapping[str, Tensor]) -> None:
     """Removes from the base the parameters that ``stored`` is about to replace by other values."""
     base, changed = base_of(module), _changed_by(module, stored)
     base.pretrained -= changed.keys()

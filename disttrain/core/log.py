@@ -3,8 +3,8 @@
 Messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
 
 In a run with a folder, each message appears once on the screen and once in the log files. If stderr is the screen,
-:func:`keep_messages` copies messages to the log file. If a launcher has redirected stderr to a log file, :func:`show_on_stdout`
-copies them to the screen.
+:func:`copy_messages_to` copies messages to the log file. If a launcher has redirected stderr to a log file,
+:func:`show_on_stdout` copies them to the screen.
 
 Any thread may log. A handler runs in the thread that logs, under the lock that ``logging`` gives each handler.
 """
@@ -51,7 +51,7 @@ class _LogAndScreen(logging.Handler):
 
 
 class _CallbackHandler(logging.Handler):
-    """Passes each message to the method that :func:`keep_messages` has registered."""
+    """Passes each message to the method that :func:`copy_messages_to` has registered."""
 
     keep: WeakMethod[Callable[[str], None]] | None = None
 
@@ -99,7 +99,7 @@ def writes_into(descriptor: int, folder: Path) -> bool:
     return False
 
 
-def keep_messages(keep: Callable[[str], None] | None) -> None:
+def copy_messages_to(keep: Callable[[str], None] | None) -> None:
     """Also passes every message to the bound method ``keep``, for as long as its object lives. Replaces any earlier method."""
     _callback_handler.keep = None if keep is None else WeakMethod(keep)
 

@@ -152,7 +152,7 @@ class ParameterVector:
             memory.copy_(parameter)
             parameter.data = memory
 
-    def is_home(self, parameter: Tensor) -> bool:
+    def is_in_vector(self, parameter: Tensor) -> bool:
         """Returns whether a parameter has the memory that the vector has given it."""
         return parameter.data_ptr() == self._memory[self._names[id(parameter)]].data_ptr()
 

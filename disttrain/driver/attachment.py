@@ -28,10 +28,10 @@ from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS as WARM_UP_
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, buffer_policy
-from disttrain.strategies.roles import TrainsOn, rounds_of
+from disttrain.strategies.roles import ToleratesLateRounds, rounds_of
 from disttrain.worlds.gathering_world import sampled_places
 from disttrain.worlds.lane_rules import tensors_in
-from disttrain.worlds.same_start import speaks, start_alike
+from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import CPU, World
@@ -56,7 +56,7 @@ class Attachment(Stepping):
         """
 
         def exchanges_in(step: int) -> bool:
-            return also_exchanges(step) or self.status.meets_after(step)
+            return also_exchanges(step) or self.status.exchanges_after(step)
 
         if self._weights is not None and self._weights.start_roll_calls(exchanges_in) and self._ddp is not None:
             self._ends.callback(CatchUpHook(self._ddp, self.catch_up, self.strategy.averages_gradients).remove)
@@ -85,7 +85,7 @@ class Attachment(Stepping):
         strategy, world = self.strategy, self.world
         are_apart = (world.size > 1 or world.elastic) and not (strategy.replicated or strategy.one_result)
         is_under_way = self._weights is not None and not self.has_all_steps
-        if are_apart and is_under_way and not self._has_announced_own_models and speaks(world):
+        if are_apart and is_under_way and not self._has_announced_own_models and logs_for_host(world):
             self._has_announced_own_models = True
             result = (
                 "the merged result may be better or worse"
@@ -203,7 +203,7 @@ class Attachment(Stepping):
     @property
     def anchor(self) -> Tensor | None:
         """This process's part of the model that all workers have in common; None if the strategy has no such model."""
-        return self.strategy.x if self.steps_with_the_mean else self.strategy.shared.get("anchor")
+        return self.strategy.x if self.averages_gradients_in_step else self.strategy.shared.get("anchor")
 
     def sample_of_the_anchor(self) -> Tensor | None:
         """Returns some entries of the anchor. The workers of an elastic run compare their checksums, to detect drift."""
@@ -242,7 +242,7 @@ class Attachment(Stepping):
         self.strategy.settle()
 
     def own_state(self) -> dict[str, Any]:
-        """Returns the driver's own part of a checkpoint. :meth:`make_room` and :meth:`restore_own` take it."""
+        """Returns the driver's own part of a checkpoint. :meth:`prepare_restore` and :meth:`restore_own` take it."""
         weights = {} if self._weights is None else self._weights.state(self._num_first_groups)
         lineage = {} if self.lineage is None else self.lineage.state()
         return {
@@ -250,12 +250,12 @@ class Attachment(Stepping):
             **lineage,
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
-            "backlog": self.strategy.backlog_state() if isinstance(self.strategy, TrainsOn) else None,
+            "backlog": self.strategy.backlog_state() if isinstance(self.strategy, ToleratesLateRounds) else None,
         }
 
-    def make_room(self, saved: dict[str, Any]) -> None:
+    def prepare_restore(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
-        if self._weights is not None and self._weights.make_room(saved) and self._hook is not None:
+        if self._weights is not None and self._weights.prepare_restore(saved) and self._hook is not None:
             self._hook.lay_out(self._weights.vector.parameters)
 
     def restore_own(self, saved: dict[str, Any]) -> None:
@@ -265,11 +265,11 @@ class Attachment(Stepping):
             self._weights.restore(saved)
         if self.lineage is not None:
             self.lineage.restore(saved)
-        if isinstance(self.strategy, TrainsOn):
+        if isinstance(self.strategy, ToleratesLateRounds):
             self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
-        self.listen()
+        self.update_ddp_sync()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this worker's state, in the host's memory. The loop's own checkpoint has worker 0's model."""
@@ -288,7 +288,7 @@ class Attachment(Stepping):
         if state_dict["worker"] != self._worker():
             there, here = ("worker {} of {}".format(*each) for each in (state_dict["worker"], self._worker()))
             raise ValueError(f"the state is of {there}, this is {here}")
-        self.make_room(state_dict.get("driver", {}))
+        self.prepare_restore(state_dict.get("driver", {}))
         self.strategy.settle()
         live, saved = self.strategy.shared | self.strategy.local, dict(state_dict["strategy"])
         for name in rounds_of(self.strategy).optional_state:
@@ -340,9 +340,9 @@ def attach(
     broadcast_buffers = ddp is None or bool(ddp.broadcast_buffers)
     if ddp is not None:
         strategy.context.may_average_gradients &= not own_hook_of(ddp)
-    start_alike(module, world, ignored)
+    sync_initial_state(module, world, ignored)
     vector = ParameterVector({name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored})
-    if (warning := rounding_warning(vector.parameters.values(), is_quantized(module))) and speaks(world):
+    if (warning := rounding_warning(vector.parameters.values(), is_quantized(module))) and logs_for_host(world):
         logger.warning(warning)
     if ddp is not None:
         strategy.context.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)

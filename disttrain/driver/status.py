@@ -97,7 +97,7 @@ class StatusExchange:
         self._started = strategy.context.step_timer.clock()
         self._sent: list[_Sent] = []
 
-    def keep_records(self, log_every: int, last_step: int, step: int) -> None:
+    def start_logging(self, log_every: int, last_step: int, step: int) -> None:
         """Prepares for a loop that logs its loss every ``log_every`` steps, from ``step`` on.
 
         Workers that wait for each other exchange in every multiple of ``log_every``, so that the logged loss covers these steps.
@@ -134,7 +134,7 @@ class StatusExchange:
         """
         return self.loss.take() if self.loss.count else self.metrics.get("mean_loss", float("nan"))
 
-    def meets_after(self, step: int) -> bool:
+    def exchanges_after(self, step: int) -> bool:
         """Returns whether workers may send a message after ``step``, or learn that it is the last step."""
         may_receive = self._loop_ends_steps and any(step >= sent.due for sent in self._sent)
         return may_receive or step >= self._next or self._balancer.ends_window(step)
@@ -236,5 +236,5 @@ class StatusExchange:
         self._stop |= status.stop + status.finished > 0
         self._finished |= status.finished > 0
         if table := [round(mean * self._strategy.world.size) for mean in numbers[head:]]:
-            self._balancer.hear({at // width: Effort(*table[at : at + width]) for at in range(0, len(table), width)})
+            self._balancer.receive_efforts({at // width: Effort(*table[at : at + width]) for at in range(0, len(table), width)})
         return status

@@ -33,9 +33,9 @@ from disttrain.driver.model_state.buffer_broadcast import BufferWatch
 from disttrain.driver.model_state.buffers import RunningStatistics
 from disttrain.driver.model_state.weights import TrainedWeights
 from disttrain.driver.optimizers.accumulation import Accumulation
-from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, Rates
-from disttrain.driver.optimizers.loss_scaling import Scaling
-from disttrain.driver.optimizers.resetting import Forgetting
+from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, LearningRates
+from disttrain.driver.optimizers.loss_scaling import LossScaling
+from disttrain.driver.optimizers.resetting import OptimizerReset
 from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
 from disttrain.driver.status import StatusExchange
@@ -47,7 +47,7 @@ from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import hub_of
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.torch_world import TorchWorld
 
 MOST_NON_FINITE = 20
@@ -125,7 +125,7 @@ class Stepping:
         self._statistics = RunningStatistics(module)
         self._ends, self._during_step = ExitStack(), ExitStack()  # closed on detaching, and after each optimizer step
         self._ends.callback(self._during_step.close)  # the optimizer's step may have failed
-        self.scaling = Scaling(strategy, self._ends)
+        self.scaling = LossScaling(strategy, self._ends)
         self._buffers = (
             BufferWatch.of(module, ddp.parameters_to_ignore if ddp else ()) if broadcast_buffers else BufferWatch(dict)
         )
@@ -139,7 +139,7 @@ class Stepping:
         self._switches = None if ddp is None else DDPSwitches(ddp, strategy, self._hook, self._buffers, self._ends)
         if self._switches is not None:
             self._switches.may_repeat_passes = is_our_ddp
-        self.listen()
+        self.update_ddp_sync()
 
     @cached_property
     def balancer(self) -> Balancer:
@@ -152,7 +152,7 @@ class Stepping:
         return StatusExchange(self.strategy, self.balancer)
 
     @property
-    def steps_with_the_mean(self) -> bool:
+    def averages_gradients_in_step(self) -> bool:
         """Whether gradients are exchanged in the optimizer's step. A worker then steps even if it has not trained."""
         return self._gradients is not None
 
@@ -185,11 +185,11 @@ class Stepping:
             refuse_closures(member)
             if isinstance(member, MatrixOptimizer):
                 member.agree(self.strategy.world)
-        self._rates = Rates(optimizer, multiplier)
+        self._rates = LearningRates(optimizer, multiplier)
         self.strategy.context.soundness.optimizer = self.strategy.context.soundness.optimizer or OptimizerKind.of(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
-        self._optimizer_reset = Forgetting([*members, *wrappers])
+        self._optimizer_reset = OptimizerReset([*members, *wrappers])
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
         self._clip_norm = clip_norm
@@ -218,7 +218,7 @@ class Stepping:
         return self._rates.first
 
     @property
-    def keeper(self) -> Optimizer:
+    def local_optimizer(self) -> Optimizer:
         """The optimizer that holds this worker's state: the followed optimizer, or its local part under ZeRO."""
         return getattr(self.optimizer, "members_part", self.optimizer)
 
@@ -243,10 +243,10 @@ class Stepping:
         if self._weights is not None:
             self._weights.reclaim(has_ended)
 
-    def listen(self) -> None:
+    def update_ddp_sync(self) -> None:
         """Turns DDP's gradient sync on or off for the next backward. Call it whenever the strategy's state was changed."""
         if self._switches is not None:
-            self._switches.listen()
+            self._switches.update_ddp_sync()
 
     @contextmanager
     def one_pass(self, passes: int) -> Iterator[bool]:
@@ -332,8 +332,8 @@ class Stepping:
             is_finite = self.gradient_norm < float("inf")
         if self._switches is not None and self.gradient_norm > 0:  # otherwise there was no backward pass
             self._switches.check_the_exchange()
-        if self._keeps_own_buffers() and speaks(self.strategy.world):
-            self._buffers.tell_of_own_values(self.counts.steps)
+        if self._keeps_own_buffers() and logs_for_host(self.strategy.world):
+            self._buffers.warn_of_unshared_changes(self.counts.steps)
         if parameters:
             self._count_step(is_finite)
         with traffic.during("strategy", "before the step"):
@@ -421,7 +421,7 @@ class Stepping:
             self.scaling.prepare_for_a_skip()
         return trains
 
-    def forget_the_optimizers_state(self) -> None:
+    def reset_optimizer_state(self) -> None:
         """Resets the optimizer's state, with a warm-up, and rolls the running statistics back by at least two rounds."""
         self._optimizer_reset.forget()
         if self._weights is not None:
@@ -435,7 +435,7 @@ class Stepping:
         if self._is_in_join():  # a worker that has ended stands in for DDP's exchanges only
             self.balancer.measures = False
         self.status.after_optimizer_step(self.counts.steps)
-        self.listen()
+        self.update_ddp_sync()
 
     def _open_step(self) -> bool:
         """Returns whether the strategy lets the optimizer step."""

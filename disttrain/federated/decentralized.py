@@ -1,7 +1,7 @@
 """Runs federated rounds without a server, by driving one :class:`~disttrain.federated.member.Member` for each client.
 
-:class:`Members` is a discrete-event simulation in virtual time, on one thread. :class:`MemberProcesses` gives each member a
-process, in which a :class:`MemberProcess` exchanges messages over loopback TCP.
+:class:`SimulatedMembers` is a discrete-event simulation in virtual time, on one thread. :class:`MemberProcesses` gives each
+member a process, in which a :class:`MemberProcess` exchanges messages over loopback TCP.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.errors import UserError
-from disttrain.federated.member import HEADER, HEADER_BYTES, WATCHER, Kind, Member, MemberMessage
+from disttrain.federated.member import HEADER, HEADER_BYTES, OBSERVER, Kind, Member, MemberMessage
 from disttrain.federated.rounds import Block, BlockEngine, BlockResult, Counts, EngineFailed, Federation, cost_of
 from disttrain.federated.work import Plan
 from disttrain.worlds.process.shutdown import stop_with_parent
@@ -46,7 +46,7 @@ def train(engine: BlockEngine, plan: Plan, x: Tensor, members: list[int]) -> lis
     return list(engine.run([Block(torch.tensor([member]), {"x": x}, {}, plan) for member in members]))
 
 
-class Members(Federation):
+class SimulatedMembers(Federation):
     """Simulates all members in virtual time, with a heap of events. It takes the server's place in a run.
 
     This object only observes: a :meth:`step` ends when some member has begun a later round. A checkpoint has the model, but not
@@ -56,7 +56,7 @@ class Members(Federation):
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self._initial, self._now, self._done, self._sent = self.x, 0.0, list[BlockResult](), Counter[Kind]()
-        self._begun = MemberMessage(WATCHER, Kind.MODEL, WATCHER, 0, torch.empty(0), self.x)
+        self._begun = MemberMessage(OBSERVER, Kind.MODEL, OBSERVER, 0, torch.empty(0), self.x)
         self.members, self._events, self._numbers = dict[int, Member](), list[tuple[float, int, int, Event]](), count()
         self._jobs, self._results = dict[int, MemberMessage](), dict[int, BlockResult | None]()
         self._seconds = self.config.latency.draw(torch.arange(len(self.sizes)), self.config.local_steps, self.plan(0).seed)
@@ -76,20 +76,20 @@ class Members(Federation):
         return counts
 
     def note(self, event: MemberMessage | BlockResult) -> None:
-        """Counts a finished local training or a sent message. A message to ``WATCHER`` carries the model of a new round."""
+        """Counts a finished local training or a sent message. A message to ``OBSERVER`` carries the model of a new round."""
         if isinstance(event, BlockResult):
             self._done.append(event)
-        elif event.to == WATCHER:
+        elif event.to == OBSERVER:
             self._begun = max(self._begun, event, key=lambda message: message.round)
         elif event.to != event.sender:
-            self._sent[event.kind] += HEADER_BYTES + event.heard.nbytes + event.x.nbytes
+            self._sent[event.kind] += HEADER_BYTES + event.last_seen.nbytes + event.x.nbytes
 
     def member(self, number: int, is_new: bool = False) -> Member:
         """Returns a member that begins the run, or, if ``is_new``, a newcomer that has only the initial model."""
         round, x = (0, self._initial) if is_new else (self.round, self.x)
-        heard, config = torch.where(self.sizes > 0, round - 1, -(2**30)).int(), self.config
+        last_seen, config = torch.where(self.sizes > 0, round - 1, -(2**30)).int(), self.config
         assert config.decentralized is not None
-        return Member(number, config.decentralized, config.cohort_size, self.plan(0).seed, heard, x, self._now, is_new)
+        return Member(number, config.decentralized, config.cohort_size, self.plan(0).seed, last_seen, x, self._now, is_new)
 
     def wait_for_round(self) -> float:
         """Processes events until a later round than ``round`` has begun; returns the seconds that this took."""
@@ -122,7 +122,7 @@ class Members(Federation):
                 self._at(self._now + float(self._seconds[message.to]), message.to, partial(self._finish, key, message))
             else:
                 self.note(message)
-                self._at(self._now + MESSAGE_SECONDS, message.to, partial(Member.hear, message=message))
+                self._at(self._now + MESSAGE_SECONDS, message.to, partial(Member.receive, message=message))
         if member.due not in (due, float("inf")):
             self._at(member.due, member.number, Member.tick)
 
@@ -138,7 +138,7 @@ class Members(Federation):
         return member.trained(now, job, result.sums["delta"] if result else None)
 
 
-class MemberProcesses(Members):
+class MemberProcesses(SimulatedMembers):
     """Runs each member in a process of this host. The parent process observes them, and takes no part in the rounds.
 
     Each member copies its messages and results into a pipe. In the parent, one daemon thread for each pipe puts them into a
@@ -229,9 +229,9 @@ class MemberProcess:
     async def _send(self, message: MemberMessage) -> None:
         """Sends a message, or drops it if the receiver is gone. A member that waits for the answer then times out."""
         if message.to == message.sender:
-            return self._dispatch(self.member.hear(time.monotonic(), message))
+            return self._dispatch(self.member.receive(time.monotonic(), message))
         self._parent.send_bytes(pickle.dumps(message))
-        if message.to != WATCHER:
+        if message.to != OBSERVER:
             with suppress(OSError):
                 idle = self.idle_connections[message.to]
                 writer = idle.pop() if idle else (await asyncio.open_connection("127.0.0.1", self.ports[message.to]))[1]
@@ -243,15 +243,15 @@ class MemberProcess:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, EOFError, ValueError):  # a broken connection, or a wrong signature
             while True:
-                self._dispatch(self.member.hear(time.monotonic(), await self._read(reader)))
+                self._dispatch(self.member.receive(time.monotonic(), await self._read(reader)))
         writer.close()
 
     async def _read(self, reader: asyncio.StreamReader) -> MemberMessage:
         signature, header = await reader.readexactly(32), await reader.readexactly(HEADER.size)
         kind, sender, round, weight = HEADER.unpack(header)
-        members, d = len(self.member.heard), len(self.member.x) * (kind >= Kind.MODEL)
+        members, d = len(self.member.last_seen), len(self.member.x) * (kind >= Kind.MODEL)
         body = await reader.readexactly(4 * (members + d))
         if not hmac.compare_digest(signature, hmac.digest(self.secret, header + body, "sha256")):
             raise ValueError("a message of another run, or of another size")
-        heard, x = torch.frombuffer(bytearray(body), dtype=torch.int32).tensor_split([members])
-        return MemberMessage(self.member.number, Kind(kind), sender, round, heard, x.view(torch.float32), weight)
+        last_seen, x = torch.frombuffer(bytearray(body), dtype=torch.int32).tensor_split([members])
+        return MemberMessage(self.member.number, Kind(kind), sender, round, last_seen, x.view(torch.float32), weight)

@@ -17,7 +17,7 @@ MEMORY, DRIFT = 0.9, 0.003
 
 
 @dataclass
-class LossWatch:
+class DivergenceDetector:
     """Follows a run's training loss, round by round. Its fields are saved in checkpoints.
 
     Attributes:
@@ -57,7 +57,7 @@ class LossWatch:
         return f"diverged: the loss has grown from {self.first:,.4g} to {loss:,.0f} by round {round}"
 
 
-def cure(weights: object) -> str:
+def advice_on_divergence(weights: object) -> str:
     """Returns the advice for a run that has diverged. ``weights`` is the file with its last sound model."""
     return (
         f"The last sound model is in {weights}. Begin a new run with a smaller federated.lr or server_lr, or with "

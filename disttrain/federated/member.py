@@ -31,7 +31,7 @@ from disttrain.core.quantities import Duration
 from disttrain.federated.participation import UniformConfig
 from disttrain.federated.work import Count, Sum
 
-WATCHER = -1
+OBSERVER = -1
 """The address of the run's observer. It gets the model of every round that begins, and is not a member."""
 
 
@@ -67,18 +67,18 @@ class MemberMessage(NamedTuple):
     kind: Kind
     sender: int
     round: int  # of the model x; without a model, of the sender's newest model
-    heard: Tensor  # int32 [N]: the last round in which each member was seen
+    last_seen: Tensor  # int32 [N]: the last round in which each member was seen
     x: Tensor  # float32 [d], or [0] without a model
     weight: float = 0.0
 
     def signed(self, secret: bytes) -> bytes:
         header = HEADER.pack(self.kind, self.sender, self.round, self.weight)
-        data = header + self.heard.numpy().tobytes() + self.x.numpy().tobytes()
+        data = header + self.last_seen.numpy().tobytes() + self.x.numpy().tobytes()
         return hmac.digest(secret, data, "sha256") + data
 
 
 class Member:
-    """Member ``number`` of ``len(heard)``. ``x [d]`` is the model of the newest round in ``heard``.
+    """Member ``number`` of ``len(heard)``. ``x [d]`` is the model of the newest round in ``last_seen``.
 
     The caller delivers the messages that the methods yield, also those to this member itself, and calls :meth:`tick` at the time
     ``due``. One thread at a time may call it. Tensors that come in or go out are never changed.
@@ -90,9 +90,17 @@ class Member:
     """
 
     def __init__(
-        self, number: int, config: DecentralizedConfig, cohort: int, seed: int, heard: Tensor, x: Tensor, now: float, is_new: bool
+        self,
+        number: int,
+        config: DecentralizedConfig,
+        cohort: int,
+        seed: int,
+        last_seen: Tensor,
+        x: Tensor,
+        now: float,
+        is_new: bool,
     ) -> None:
-        self.number, self.heard, self.x = number, heard, x
+        self.number, self.last_seen, self.x = number, last_seen, x
         self.x_round = self._trained_round = self.newest
         self._config, self._cohort, self._seed = config, cohort, seed
         self._updates = dict[int, MemberMessage]()  # models of the newest round, by sender
@@ -106,17 +114,17 @@ class Member:
     @property
     def newest(self) -> int:
         """The newest round that this member knows of. Models of older rounds are ignored."""
-        return int(self.heard.max())
+        return int(self.last_seen.max())
 
     def order(self, round: int) -> list[int]:
         """Returns the recently seen members, in the order in which ``round`` samples them."""
-        live = (self.heard >= round - self._config.forget_after).nonzero()[:, 0]
+        live = (self.last_seen >= round - self._config.forget_after).nonzero()[:, 0]
         return UniformConfig().cohort(live, live, len(live), self._seed, round).tolist()
 
-    def hear(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
+    def receive(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
         """Receives a message, and yields the messages to send in response."""
-        before, self.heard = self.newest, torch.maximum(self.heard, message.heard)
-        self.heard[[self.number, message.sender]] = self.newest
+        before, self.last_seen = self.newest, torch.maximum(self.last_seen, message.last_seen)
+        self.last_seen[[self.number, message.sender]] = self.newest
         if self.newest > before:
             self._enter_round(self.newest, now)
         if message.kind == Kind.ASK:
@@ -168,7 +176,7 @@ class Member:
         yield from self._begin(now, next_round)
 
     def _begin(self, now: float, round: int) -> Iterator[MemberMessage]:
-        return self._send_to_live_members(now, self._message_to(WATCHER, Kind.MODEL)._replace(round=round, x=self.x))
+        return self._send_to_live_members(now, self._message_to(OBSERVER, Kind.MODEL)._replace(round=round, x=self.x))
 
     def _send_to_live_members(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
         """Pings members, in order to send the message to the first ones that answer."""
@@ -186,13 +194,13 @@ class Member:
         to = [member for member in self._order if member in self._answered][: self._wanted]
         self._reset_timeout(now)
         if to and message.kind == Kind.MODEL:
-            self.x_round, to = message.round, [*to, WATCHER]
+            self.x_round, to = message.round, [*to, OBSERVER]
             self._enter_round(message.round, now)
-        yield from (message._replace(to=member, heard=self.heard) for member in to)
+        yield from (message._replace(to=member, last_seen=self.last_seen) for member in to)
 
     def _enter_round(self, round: int, now: float) -> None:
-        self._updates, self.heard = {}, self.heard.clone()
-        self.heard[self.number] = round
+        self._updates, self.last_seen = {}, self.last_seen.clone()
+        self.last_seen[self.number] = round
         self._reset_timeout(now)
 
     def _reset_timeout(self, now: float) -> None:
@@ -202,4 +210,4 @@ class Member:
         self._pending, self.due = None, now + self._config.patience * factor
 
     def _message_to(self, member: int, kind: Kind) -> MemberMessage:
-        return MemberMessage(member, kind, self.number, self.x_round, self.heard, self.x[:0])
+        return MemberMessage(member, kind, self.number, self.x_round, self.last_seen, self.x[:0])

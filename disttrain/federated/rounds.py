@@ -325,7 +325,7 @@ class Federation:
         self.totals = Counts(**totals)  # type: ignore[arg-type]
 
 
-class ObedientFederation(Federation):
+class GivenCohortFederation(Federation):
     """Makes rounds whose participants were decided elsewhere, by a run of real sites.
 
     Before each step, the caller sets ``used``, the clients that count, in order, and ``lost``, the others that were asked.

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator
 from torch import Tensor
 
-from disttrain.cli.planning.memory import of_a_trial
+from disttrain.cli.planning.memory import estimate_from_trial
 from disttrain.cli.planning.trial import Trial
 from disttrain.compression import EF21, Compressor
 from disttrain.compression.reducers import averaged
@@ -35,7 +35,7 @@ INSTEAD = {
 
 
 def memory_bytes(trial: Trial) -> int:
-    return of_a_trial(trial, trial.batch[0].device).total
+    return estimate_from_trial(trial, trial.batch[0].device).total
 
 
 def Compose(sparsifier: Sparsifier, quantizer: Compressor) -> Sparsifier:  # noqa: N802

@@ -190,9 +190,9 @@ def _began_as(moved: Stored, configured: Stored) -> bool:
 def _load_own_part(by_name: dict[str, Stored], attached: Any) -> None:
     """Under ZeRO-1 a worker keeps the state of some parameters, in an order of its own."""
     names = {parameter: name for name, parameter in attached.module.named_parameters()}
-    order = [names[parameter] for group in attached.keeper.param_groups for parameter in group["params"]]
+    order = [names[parameter] for group in attached.local_optimizer.param_groups for parameter in group["params"]]
     state = {number: by_name[name] for number, name in enumerate(order) if name in by_name}
-    attached.keeper.load_state_dict(attached.keeper.state_dict() | {"state": state})
+    attached.local_optimizer.load_state_dict(attached.local_optimizer.state_dict() | {"state": state})
 
 
 def _convert_strategy(old: Stored, shared: Stored, own: Stored, live: Stored) -> Adjust | None:

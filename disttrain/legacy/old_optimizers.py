@@ -7,7 +7,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from disttrain.optim.cosmos import LEAST_DENOMINATOR, LEAST_RESIDUAL, turn_basis
+from disttrain.optim.cosmos import LEAST_DENOMINATOR, LEAST_RESIDUAL, update_basis
 from disttrain.optim.muon import newton_schulz
 
 Decay = Literal["matrices", "weights", "all"]
@@ -133,7 +133,7 @@ def _cosmos(self: Any, g: Tensor, state: dict[str, Tensor], step: int, group: di
         gram = (1 - beta2) * (projected.mT @ projected)
         gram = (gram + gram.mT) / 2
     else:
-        basis, gram, projected = turn_basis(g, state["basis"], state["gram"], step, group)
+        basis, gram, projected = update_basis(g, state["basis"], state["gram"], step, group)
     state.update(basis=basis, gram=gram, second=torch.lerp(state["second"], projected.square(), 1 - beta2))
     biased = torch.lerp(g, momentum, beta1) if group["nesterov"] else momentum.clone()
     z = torch.bmm(biased, basis)

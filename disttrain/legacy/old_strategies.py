@@ -53,8 +53,8 @@ class PredictedMean(LocalUpdates):
         return super().apply(fragment, mean)
 
     @property
-    def _of_the_rows(self) -> dict[str, Tensor]:
-        return super()._of_the_rows | {"velocity": self.velocity}
+    def _common_state(self) -> dict[str, Tensor]:
+        return super()._common_state | {"velocity": self.velocity}
 
 
 class PredictedMeanConfig(_OneRoundLateConfig):

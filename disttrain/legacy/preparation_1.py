@@ -5,11 +5,11 @@ from typing import Any
 
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.opening import opened
-from disttrain.tasks.data.preparation import Bookmark
+from disttrain.tasks.data.preparation import PreparationProgress
 from disttrain.tasks.data.rows import kind_of
 
 
-def refuse_misread(folder: Path, recipe: dict[str, Any], progress: Bookmark) -> None:
+def refuse_misread(folder: Path, recipe: dict[str, Any], progress: PreparationProgress) -> None:
     """Raises a UserError if the folder has tokens already that today's code would not make."""
     for name in list(recipe["inputs"])[: progress.file + bool(progress.place)]:
         if _was_misread(Path(name), recipe["field"]):

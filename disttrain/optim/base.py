@@ -40,7 +40,7 @@ from disttrain.worlds.world import World
 Role = Literal["embedding", "head", "norm", "bias", "conv", "other", "matrix"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
-SPARED: frozenset[Role] = frozenset({"embedding", "norm", "bias"})
+NO_DECAY_ROLES: frozenset[Role] = frozenset({"embedding", "norm", "bias"})
 """The roles without weight decay, as most language models are trained."""
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _NormBase)  # _NormBase: all batch and instance norms
@@ -76,7 +76,7 @@ def build_param_groups(module: nn.Module, roles: Mapping[str, Role] | None = Non
         raise UserError(f"{type(module).__name__} has no trainable parameter: nothing for an optimizer to do")
     _apply_overrides(found, names, roles or {})
     members = {role: [(names[each][0], each) for each, own_role in found.items() if own_role == role] for role in ROLES}
-    spared = {role: {"weight_decay": 0.0} for role in SPARED}
+    spared = {role: {"weight_decay": 0.0} for role in NO_DECAY_ROLES}
     return [{"params": pairs, "role": role} | spared.get(role, {}) for role, pairs in members.items() if pairs]
 
 

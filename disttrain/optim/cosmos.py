@@ -112,7 +112,7 @@ class COSMOS(OrthogonalMomentum):
     def direction(self, g: Tensor, state: State, step: int, group: dict[str, Any]) -> Tensor:
         """Returns A + γB, scaled to a root mean square of 1."""
         beta1, beta2 = group["betas"]
-        state["basis"], state["gram"], projected = turn_basis(g, state["basis"], state["gram"], step, group)
+        state["basis"], state["gram"], projected = update_basis(g, state["basis"], state["gram"], step, group)
         momentum, basis = state["momentum"].lerp_(g, 1 - beta1), state["basis"]
         state["second"] = torch.lerp(state["second"], projected.square(), 1 - beta2)
         # Newton–Schulz normalises its input, so it needs no bias correction.
@@ -132,7 +132,7 @@ class COSMOS(OrthogonalMomentum):
         return float(group["lr_ratio"])
 
 
-def turn_basis(g: Tensor, basis: Tensor, gram: Tensor, step: int, group: dict[str, Any]) -> tuple[Tensor, Tensor, Tensor]:
+def update_basis(g: Tensor, basis: Tensor, gram: Tensor, step: int, group: dict[str, Any]) -> tuple[Tensor, Tensor, Tensor]:
     """Makes one step of orthogonal iteration on the EMA of GᵀG, β₂USUᵀ + (1 − β₂)GᵀG, without forming it.
 
     The first basis is made from G ``[k, m, n]`` alone. Returns the new U ``[k, n, r]`` and S ``[k, r, r]``, and GU.

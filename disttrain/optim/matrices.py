@@ -108,7 +108,7 @@ WireDtype = Literal["bfloat16", "float32"]
 Key = TypeVar("Key")
 
 
-def deal(costs: Mapping[Key, float], workers: int, loads: list[float] | None = None) -> dict[Key, int]:
+def assign_owners(costs: Mapping[Key, float], workers: int, loads: list[float] | None = None) -> dict[Key, int]:
     """Assigns an owner to each key: the costliest first, each to the worker with the least load. Updates ``loads`` if given."""
     loads, owners = loads or [0.0] * workers, {}
     for key in sorted(costs, key=lambda key: -costs[key]):
@@ -122,7 +122,7 @@ class Sharding:
 
     def __init__(self, world: World, costs: Mapping[MatrixBlock, float], dtype: WireDtype) -> None:
         self._world, self._dtype, self._rank = world, getattr(torch, dtype), int(world.positions[0])
-        assigned = deal(costs, world.size)
+        assigned = assign_owners(costs, world.size)
         self.owners = {block: assigned[block] for block in costs}
         self._shares = [[block for block in costs if assigned[block] == rank] for rank in range(world.size)]
 
@@ -156,9 +156,9 @@ def _places(row: Tensor, sizes: list[int]) -> tuple[Tensor, ...]:
 Parts = Annotated[int, Field(ge=1)]
 NSDtype = Literal["auto", "bfloat16", "float32", "float64"]
 ADAMW = "adamw"
-OF_THE_MODULE = ("name", "roles", "sharding")
+BUILD_ONLY_SETTINGS = ("name", "roles", "sharding")
 """Settings that ``build`` and ``share`` use; the optimizer's class does not take them."""
-OF_ALL_GROUPS = (*OF_THE_MODULE, "conv", "experts")
+OPTIMIZER_WIDE_SETTINGS = (*BUILD_ONLY_SETTINGS, "conv", "experts")
 """Settings of the whole optimizer, which a single parameter group cannot override."""
 
 
@@ -199,7 +199,7 @@ class MatrixOptimizerConfig(OptimizerConfig):
         AdamW's settings are those that begin with ``adamw_``; the group has them without that prefix.
         """
         prefix = "adamw_" if algorithm == ADAMW else ""
-        fields = [name for name in type(self).model_fields if name not in OF_ALL_GROUPS]
+        fields = [name for name in type(self).model_fields if name not in OPTIMIZER_WIDE_SETTINGS]
         names = {name.removeprefix(prefix): name for name in fields if name.startswith("adamw_") == bool(prefix)}
         if unknown := sorted(own.keys() - names.keys()):
             raise TypeError(f"a group with algorithm={algorithm!r} has no {unknown[0]!r}; it knows {', '.join(names)}")
@@ -210,7 +210,7 @@ class MatrixOptimizerConfig(OptimizerConfig):
         groups = sorted(self.groups(module), key=lambda group: group["role"] not in self.matrix_roles)
         if groups[0]["role"] not in self.matrix_roles:
             raise UserError(f"{type(module).__name__} has no weight matrix for {self.name}; use optimizer.name=adamw")
-        return self.optimizer(groups, **{name: value for name, value in self if name not in OF_THE_MODULE})
+        return self.optimizer(groups, **{name: value for name, value in self if name not in BUILD_ONLY_SETTINGS})
 
     def share(self, optimizer: Optimizer, world: World, replicated: bool) -> None:
         if self.sharding is None:

@@ -28,7 +28,7 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import named, shard_of
 from disttrain.optim.matrices import (
     ADAMW,
-    OF_THE_MODULE,
+    BUILD_ONLY_SETTINGS,
     MatrixBlock,
     MatrixOptimizerConfig,
     Sharding,
@@ -86,7 +86,7 @@ class MatrixOptimizer(Optimizer):
             return
         if "config_class" in vars(cls):
             cls.config_class.optimizer = cls
-        settings = [each for each in signature(cls.config_class).parameters.values() if each.name not in OF_THE_MODULE]
+        settings = [each for each in signature(cls.config_class).parameters.values() if each.name not in BUILD_ONLY_SETTINGS]
         cls.__signature__ = Signature([Parameter("params", Parameter.POSITIONAL_OR_KEYWORD), *settings])
 
     def __init__(self, params: ParamsT, **settings: Any) -> None:

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from disttrain.core.parameters import shard_of
-from disttrain.optim.matrices import MatrixBlock, deal, state_dtype
-from disttrain.worlds.shards import Cut, Holders, division_of, own_gradient
+from disttrain.optim.matrices import MatrixBlock, assign_owners, state_dtype
+from disttrain.worlds.shards import Cut, ShardHolders, division_of, own_gradient
 
 Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock, Tensor]]]
 """Turns whole gradients ``[count, m, n]`` into the directions of the blocks that move."""
@@ -27,7 +27,7 @@ Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock
 class _Place(NamedTuple):
     """The location of a block: the processes that hold its shards, its owner among them, and how it is cut into shards."""
 
-    holders: Holders
+    holders: ShardHolders
     owner: int
     cost: float
     cut: Cut
@@ -55,14 +55,16 @@ class ShardedMatrices:
 
     def __init__(self) -> None:
         self._places: dict[MatrixBlock, _Place] = {}
-        self._loads: dict[Holders, list[float]] = {}
+        self._loads: dict[ShardHolders, list[float]] = {}
 
     def add(self, costs: Mapping[MatrixBlock, float]) -> None:
         """Assigns an owner to each block of ``costs`` that is sharded, by the costs of the blocks' steps."""
         divided = {block: division for block in costs if (division := division_of(block.parameter))}
         for holders in dict.fromkeys(holders for holders, _ in divided.values()):
             theirs = {block: costs[block] for block in divided if divided[block][0] == holders}
-            for block, owner in deal(theirs, holders.size, self._loads.setdefault(holders, [0.0] * holders.size)).items():
+            for block, owner in assign_owners(
+                theirs, holders.size, self._loads.setdefault(holders, [0.0] * holders.size)
+            ).items():
                 cut, rows = divided[block][1], (block.start, block.stop)
                 self._places[block] = _Place(holders, owner, costs[block], cut.of_rows(*rows), cut.rows_at(holders.rank, *rows))
 
@@ -87,7 +89,7 @@ class ShardedMatrices:
 
         In one wave, an owner gets at most ``most_entries`` entries, or as many as the largest block has if that is more.
         """
-        alike: dict[tuple[Holders, torch.dtype], list[MatrixBlock]] = {}
+        alike: dict[tuple[ShardHolders, torch.dtype], list[MatrixBlock]] = {}
         for block, place in sorted(self._places.items(), key=lambda item: -item[1].cost):
             if block.parameter.grad is not None:
                 alike.setdefault((place.holders, block.parameter.dtype), []).append(block)
@@ -97,7 +99,7 @@ class ShardedMatrices:
             for wave in zip_longest(*(_portions(share, most) for share in shares), fillvalue=()):
                 yield from self._wave(holders, list(chain(*wave)), directions)
 
-    def _wave(self, holders: Holders, blocks: list[MatrixBlock], directions: Directions) -> Iterator[Move]:
+    def _wave(self, holders: ShardHolders, blocks: list[MatrixBlock], directions: Directions) -> Iterator[Move]:
         places = [self._places[block] for block in blocks]
         cuts, owners = [place.cut for place in places], [place.owner for place in places]
         own = [block for block in blocks if not self.is_owned_elsewhere(block)]

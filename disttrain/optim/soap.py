@@ -98,7 +98,7 @@ class SOAP(MatrixOptimizer):
                 if not updates:
                     state[f"{side}_basis"] = eigenvectors(state[side])
         if updates and updates % group["frequency"] == 0:
-            turn_(state)
+            refresh_bases_(state)
         return moved
 
     def cost(self, count: int, m: int, n: int, group: dict[str, Any]) -> float:
@@ -106,7 +106,7 @@ class SOAP(MatrixOptimizer):
         return float(count * (m + n) * (3 * m * n + 4 * (m * m + n * n) / group["frequency"]))
 
 
-def turn_(state: State) -> None:
+def refresh_bases_(state: State) -> None:
     """Renews each basis by one power iteration. Sorts v' in the same way, and rotates m' into the new bases."""
     momentum = out_of(state["momentum"], _bases(state))
     for side, axis in (("left", -2), ("right", -1)):

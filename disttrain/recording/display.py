@@ -11,7 +11,7 @@ from rich.filesize import decimal
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
 from rich.table import Table
 
-from disttrain.core.log import STDERR, keep_messages, writes_into
+from disttrain.core.log import STDERR, copy_messages_to, writes_into
 
 SECONDS_BETWEEN_LINES = 1.0
 
@@ -43,7 +43,7 @@ class Display:
         self._last_line = -SECONDS_BETWEEN_LINES
         self._details: list[str] = []
         if log is not None:
-            keep_messages(None if writes_into(STDERR, log.parent) else self._write)
+            copy_messages_to(None if writes_into(STDERR, log.parent) else self._write)
 
     def say(self, text: str) -> None:
         self.console.print(text)

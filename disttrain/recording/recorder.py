@@ -11,7 +11,7 @@ from typing import Any
 from disttrain.recording.commands import resuming_options
 from disttrain.recording.display import Display
 from disttrain.recording.report import draw_pictures
-from disttrain.recording.run_folder import RunFolder, from_the_end, step_folder, to_json, write_atomically
+from disttrain.recording.run_folder import RunFolder, read_backwards, step_folder, to_json, write_atomically
 from disttrain.recording.summary import summary_lines
 from disttrain.recording.trackers import Trackers
 
@@ -85,7 +85,7 @@ class Recorder:
             return
         kept: list[dict[str, Any]] = []
         size = num_bad = 0
-        for end, record in from_the_end(path):
+        for end, record in read_backwards(path):
             if len(kept) == RECORDS_CHECKED:
                 size = end
                 break

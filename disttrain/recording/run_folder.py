@@ -25,7 +25,7 @@ def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
         yield from filter(None, map(_record_in, file))
 
 
-def from_the_end(path: Path) -> Iterator[tuple[int, dict[str, Any] | None]]:
+def read_backwards(path: Path) -> Iterator[tuple[int, dict[str, Any] | None]]:
     """Yields the lines of a ``metrics.jsonl`` backwards: the offset where each ends, and its record, or None if it is damaged.
 
     So the last records of a long run are found without reading the whole file. A missing file has no lines.

@@ -85,7 +85,7 @@ def label_in(summary: Mapping[str, Any], worker: int | str) -> str:
     return name if isinstance(name, str) else f"worker {worker}"
 
 
-def figures_text(validations: Mapping[int, Mapping[str, Any]], label: Callable[[int], str]) -> str:
+def site_losses_text(validations: Mapping[int, Mapping[str, Any]], label: Callable[[int], str]) -> str:
     """Formats the sites' validation losses as one line. ``label`` returns a site's name."""
     return "; ".join(f"{_validation_text(each)} at {label(site)}" for site, each in sorted(validations.items()))
 

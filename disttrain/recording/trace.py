@@ -18,7 +18,7 @@ ROWS = ("step", "compute", "optimizer", "strategy", "exposed communication")
 """The first rows, from the top. All other rows follow by name, lanes first."""
 TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.05
-TOUCHING = 1e-4
+OVERLAP_TOLERANCE_SECONDS = 1e-4
 """Seconds by which spans may overlap and still share a row: clocks are read one after the other. The later span is shortened."""
 
 
@@ -56,7 +56,7 @@ def _rows(trace: Trace) -> Iterator[tuple[str, list[Span]]]:
     named: dict[str, list[list[Span]]] = {}
     for span in sorted(trace.spans, key=lambda each: each.start):
         rows = named.setdefault(span.row, [])
-        free = next((row for row in rows if row[-1].end <= min(span.start + TOUCHING, span.end)), None)
+        free = next((row for row in rows if row[-1].end <= min(span.start + OVERLAP_TOLERANCE_SECONDS, span.end)), None)
         if free is None:
             rows.append([span])
         else:

@@ -20,7 +20,15 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
-from disttrain.core.frozen_base import base_of, before_loading, left_out, plain_name, sha256_of_base, stands_for, take_out_changed
+from disttrain.core.frozen_base import (
+    base_of,
+    before_loading,
+    left_out,
+    name_without_peft,
+    remove_changed_from_base,
+    sha256_of_base,
+    verify_base_hash,
+)
 from disttrain.core.parameters import gathered, in_any_process, is_sharded
 from disttrain.recording.run_folder import RunFolder
 from disttrain.worlds.shards import placed_like
@@ -187,7 +195,7 @@ def adopt_tensors(module: nn.Module, found: Mapping[str, Tensor], base_hash: str
     The module may be on the meta device.
     """
     own, stored = module.state_dict(keep_vars=True), _fitting(module, found, base_hash)
-    take_out_changed(module, stored)
+    remove_changed_from_base(module, stored)
     for name, tensor in stored.items():
         if own[name].is_meta:
             new = nn.Parameter(tensor, own[name].requires_grad) if isinstance(own[name], nn.Parameter) else tensor.detach()
@@ -200,9 +208,9 @@ def _fitting(module: nn.Module, found: Mapping[str, Tensor], base_hash: str) -> 
     """Returns the weights under the module's names, tied ones once. Raises a UserError if they are of another model."""
     own, first, adapter = module.state_dict(), _first_names(module), base_of(module).adapter
     may_lack = set() if adapter & found.keys() else adapter
-    unknown = found.keys() - (map(plain_name, own) if may_lack else own.keys())
+    unknown = found.keys() - (map(name_without_peft, own) if may_lack else own.keys())
     if may_lack:
-        found = {name: found[plain_name(name)] for name in own if plain_name(name) in found}
+        found = {name: found[name_without_peft(name)] for name in own if name_without_peft(name) in found}
     if any(".lora_" in name for name in unknown):
         raise UserError("they have other LoRA adapters than this model: give it the same model.lora, or export their run "
                         "and give the new folder as model.path")  # fmt: skip
@@ -216,5 +224,5 @@ def _fitting(module: nn.Module, found: Mapping[str, Tensor], base_hash: str) -> 
     for name, tensor in stored.items():
         if tensor.shape != own[name].shape:
             raise UserError(f"they are of another model: {name} is {list(tensor.shape)}, and {list(own[name].shape)} here")
-    stands_for(module, stored, base_hash)
+    verify_base_hash(module, stored, base_hash)
     return stored

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.context import RunContext
-from disttrain.strategies.needs import ELASTIC, Facility, Need, refuse_unmet
+from disttrain.strategies.needs import ELASTIC, Capability, Need, refuse_unmet
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import World
 
@@ -257,8 +257,8 @@ class StrategyConfig(ComponentConfig):
     def needs(self) -> Iterator[Need]:
         """Yields what the strategy needs of its world. By default, it needs a fixed set of workers and unsharded models."""
         if not self.runs_anywhere:
-            yield Need(Facility.FIXED_MEMBERS, f"name={self.name}")
-            yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
+            yield Need(Capability.FIXED_MEMBERS, f"name={self.name}")
+            yield Need(Capability.WHOLE_MODEL, f"name={self.name}")
 
     def check_elastic(self) -> None:
         """Raises ValueError unless the strategy works in an elastic run, where workers join and leave."""
@@ -280,4 +280,4 @@ class LocalConfig(StrategyConfig):
     runs: ClassVar = Strategy
 
     def needs(self) -> Iterator[Need]:
-        yield Need(Facility.FIXED_MEMBERS, "name=local", "it has no common model to give a newcomer")
+        yield Need(Capability.FIXED_MEMBERS, "name=local", "it has no common model to give a newcomer")

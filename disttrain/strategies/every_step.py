@@ -17,7 +17,7 @@ from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.reducers import cut
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.base import Strategy, StrategyConfig, share_of_ddp, strategies
-from disttrain.strategies.needs import Facility, Need, needs_of_compression
+from disttrain.strategies.needs import Capability, Need, needs_of_compression
 from disttrain.strategies.roles import Blocks, HasBlocks
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Packed, Result
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
@@ -160,7 +160,7 @@ class DDPConfig(GradientConfig):
 
     def needs(self) -> Iterator[Need]:
         """Needs no whole model: FSDP averages inside a worker, and the driver between workers."""
-        yield Need(Facility.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients", "take auto, thin_link or compressed")
+        yield Need(Capability.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients", "take auto, thin_link or compressed")
 
 
 @strategies.register
@@ -174,7 +174,7 @@ class DDPCastConfig(GradientConfig):
     overflow, and the step is non-finite: it changes nothing."""
 
     def needs(self) -> Iterator[Need]:
-        yield Need(Facility.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "take compressed")
+        yield Need(Capability.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "take compressed")
 
 
 @strategies.register
@@ -189,4 +189,4 @@ class CompressedConfig(CompressedMeanConfig, GradientConfig):
     def needs(self) -> Iterator[Need]:
         yield from needs_of_compression(self)
         if isinstance(self.compressor, PowerSGD):
-            yield Need(Facility.FIXED_MEMBERS, "the compressor power_sgd", "a step needs two exchanges", "take another")
+            yield Need(Capability.FIXED_MEMBERS, "the compressor power_sgd", "a step needs two exchanges", "take another")

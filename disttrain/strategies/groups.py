@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.reducers import cut
-from disttrain.strategies.needs import Facility, Need
+from disttrain.strategies.needs import Capability, Need
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import Lane, World
 
@@ -139,9 +139,9 @@ def needs_of_groups(size: int, inner: str = "ddp") -> Iterator[Need]:
     if size > 1:
         instead = ", and training.sharding=fsdp in place of inner" * (inner == "fsdp")
         setting, why = f"group_size={size}", "a group averages gradients in every step"
-        yield Need(Facility.FIXED_MEMBERS, setting, why, f"set group_size=1{instead}")
+        yield Need(Capability.FIXED_MEMBERS, setting, why, f"set group_size=1{instead}")
         why = "the processes of a sharded model are one worker already"
-        yield Need(Facility.WHOLE_MODEL, setting, why, "remove strategy.group_size and strategy.inner")
+        yield Need(Capability.WHOLE_MODEL, setting, why, "remove strategy.group_size and strategy.inner")
 
 
 def check_division(num_workers: int, size: int) -> None:

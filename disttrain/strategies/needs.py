@@ -14,7 +14,7 @@ from disttrain.compression.power_sgd import PowerSGD
 DEFAULT_CURE = "take auto, thin_link or diloco"
 
 
-class Facility(Enum):
+class Capability(Enum):
     """A capability that only some worlds offer. The value names it in error messages."""
 
     FIXED_MEMBERS = "the same workers from beginning to end"
@@ -25,7 +25,7 @@ class Facility(Enum):
 class Need(NamedTuple):
     """A ``setting``, such as ``group_size=2``, that needs a facility. ``why`` and ``cure`` are clauses of the error message."""
 
-    facility: Facility
+    facility: Capability
     setting: str
     why: str = ""
     cure: str = DEFAULT_CURE
@@ -34,13 +34,13 @@ class Need(NamedTuple):
 class Offer(NamedTuple):
     """A kind of world. ``lacks`` maps each facility that it does not have to a clause for the error message."""
 
-    lacks: dict[Facility, str]
+    lacks: dict[Capability, str]
 
 
-ELASTIC = Offer({Facility.FIXED_MEMBERS: "those of this run come and go"})
-ONLY_MEANS = Offer({Facility.OTHERS_UPDATES: "sites of a private run see only means"})
+ELASTIC = Offer({Capability.FIXED_MEMBERS: "those of this run come and go"})
+ONLY_MEANS = Offer({Capability.OTHERS_UPDATES: "sites of a private run see only means"})
 """A private run, which is elastic too."""
-SHARDED = Offer({Facility.WHOLE_MODEL: "this one is sharded"})
+SHARDED = Offer({Capability.WHOLE_MODEL: "this one is sharded"})
 
 
 def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
@@ -52,10 +52,10 @@ def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
 
 
 def needs_of_compression(config: CompressedMeanConfig) -> Iterator[Need]:
-    for facility in (Facility.FIXED_MEMBERS, Facility.WHOLE_MODEL):
+    for facility in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
         if config.reducer == "two_phase":
             yield Need(facility, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
     if isinstance(config.compressor, PowerSGD):
         setting, cure = "the compressor power_sgd", "take another"
-        yield Need(Facility.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)
-        yield Need(Facility.WHOLE_MODEL, setting, "its factors are not laid out by parameters", cure)
+        yield Need(Capability.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)
+        yield Need(Capability.WHOLE_MODEL, setting, "its factors are not laid out by parameters", cure)

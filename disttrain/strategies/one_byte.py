@@ -25,7 +25,7 @@ from torch.optim import SGD, Optimizer
 from disttrain.core.parameters import Layout
 from disttrain.core.random import Stream, bits, key
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
-from disttrain.strategies.needs import Facility, Need
+from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.worlds.messages import Message, Vectors
 from disttrain.worlds.world import World
@@ -149,4 +149,4 @@ class OneByteConfig(StrategyConfig):
             raise ValueError("strategy.name=one_byte has no gradients: set gradient_accumulation=1 and clip_norm=null")
 
     def needs(self) -> Iterator[Need]:
-        yield Need(Facility.OTHERS_UPDATES, "name=one_byte", "each worker averages the slopes itself")
+        yield Need(Capability.OTHERS_UPDATES, "name=one_byte", "each worker averages the slopes itself")

@@ -97,7 +97,7 @@ def rounds_of(strategy: Strategy) -> Rounds:
     return plain
 
 
-class TrainsOn(ABC):
+class ToleratesLateRounds(ABC):
     """Lets workers keep training while rounds are late. ``after_step`` is then a tick: see `driver/elastic/ticks.py`."""
 
     backlog: Backlog | None = None
@@ -129,12 +129,12 @@ class TrainsOn(ABC):
 
 def trains_on(strategy: Strategy) -> bool:
     """Returns whether workers keep training while a round is late. The strategy must have begun."""
-    return isinstance(strategy, TrainsOn) and strategy.backlog is not None
+    return isinstance(strategy, ToleratesLateRounds) and strategy.backlog is not None
 
 
 def steps_late(strategy: Strategy) -> int:
     """Returns the steps so far that had no tick."""
-    return strategy.backlog.late if isinstance(strategy, TrainsOn) and strategy.backlog is not None else 0
+    return strategy.backlog.late if isinstance(strategy, ToleratesLateRounds) and strategy.backlog is not None else 0
 
 
 def counted_steps(strategy: Strategy) -> int:

@@ -9,7 +9,7 @@ from disttrain.worlds.site_group import Value
 from disttrain.worlds.world import Lane, MixingRound, World
 
 
-class WorldAround(World):
+class WorldWrapper(World):
     """A wrapper with the workers of the ``inner`` world. It forwards every exchange to that world, through :meth:`once`."""
 
     def __init__(self, inner: World) -> None:

@@ -25,7 +25,7 @@ def sample_of(tensor: Tensor, size: int) -> Tensor:
     return tensor.data.reshape(-1)[places.to(tensor.device)].to("cpu", torch.float32)
 
 
-def round_alike(one: Tensor, other: Tensor) -> Tensor:
+def equal_up_to_rounding(one: Tensor, other: Tensor) -> Tensor:
     """Returns whether samples ``[..., size]`` may be roundings of the same values."""
     return torch.isclose(one, other, rtol=RELATIVE, atol=ABSOLUTE).all(-1)
 
@@ -34,7 +34,7 @@ def is_frozen(tensor: Tensor) -> bool:
     return isinstance(tensor, nn.Parameter) and not tensor.requires_grad
 
 
-def has_the_first_ones_base(frozen: Mapping[str, Tensor], world: World) -> bool:
+def has_same_frozen_weights(frozen: Mapping[str, Tensor], world: World) -> bool:
     """Returns whether this worker's frozen weights are those of worker 0, in other dtypes. All workers must call it."""
     size = max(2, SAMPLED_OF_A_MODEL // max(1, len(frozen)))
     found = [(str(each.dtype), sample_of(each, size).nan_to_num().tolist()) for each in frozen.values()]
@@ -44,4 +44,4 @@ def has_the_first_ones_base(frozen: Mapping[str, Tensor], world: World) -> bool:
     if first["frozen_dtypes"] == own["frozen_dtypes"] or len(first["frozen_sample"]) != len(sample):
         return False
     theirs = [float(each) for each in first["frozen_sample"]]
-    return bool(round_alike(*torch.tensor([theirs, sample], dtype=torch.float32, device="cpu")))
+    return bool(equal_up_to_rounding(*torch.tensor([theirs, sample], dtype=torch.float32, device="cpu")))

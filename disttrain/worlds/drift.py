@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from disttrain.core.log import logger
 from disttrain.core.parameters import checksum
 from disttrain.worlds.lane_rules import tensors_in
-from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.same_start import logs_for_host, make_equal
 from disttrain.worlds.world import World
 
 STEPS_BETWEEN = 100
@@ -49,7 +49,7 @@ class Drift:
         """Gives all workers the parameters ``x [1, d]`` and the ``state`` of worker 0, if the parameters have drifted."""
         if (distance := self._distance(x)) <= TOLERANCES.get(self._dtype or x.dtype, TOLERANCES[torch.float32]):
             return
-        if not self._has_warned and speaks(self._world):
+        if not self._has_warned and logs_for_host(self._world):
             logger.warning(
                 f"after {steps} steps the workers' models differ by {distance:.1e} of their length, as happens on unlike "
                 "processors. Whenever it does, all get worker 0's model and optimizer state. For muon, soap and cosmos, "

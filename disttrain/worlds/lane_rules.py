@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-LETTING_GO_SECONDS = 0.5
+RELEASE_TIMEOUT_SECONDS = 0.5
 
 
 class LaneError(RuntimeError):
@@ -22,7 +22,7 @@ def check_lent(job: str, lent: list[tuple[Tensor, Tensor]]) -> None:
             raise LaneError(f"somebody wrote to an argument of {job}, {list(tensor.shape)}, before take(): give the job a copy")
 
 
-def owned(result: Any, job: str) -> Any:
+def checked_copy(result: Any, job: str) -> Any:
     """Returns a copy of a job's result, after checking that no other tensor shares its memory.
 
     The caller must pass its only reference to the result.
@@ -30,7 +30,7 @@ def owned(result: Any, job: str) -> Any:
     memories = [(list(each.shape), StorageWeakRef(each.untyped_storage())) for each in tensors_in(result)]  # type: ignore[no-untyped-call]
     copy = tree_map_only(Tensor, torch.clone, result)
     del result
-    deadline = time.monotonic() + LETTING_GO_SECONDS  # gloo's own thread releases a message a moment after it is complete
+    deadline = time.monotonic() + RELEASE_TIMEOUT_SECONDS  # gloo's own thread releases a message a moment after it is complete
     for shape, memory in memories:
         while not memory.expired() and time.monotonic() < deadline:  # type: ignore[no-untyped-call]
             time.sleep(1e-3)

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from disttrain.core.parameters import Layout, Unit
 from disttrain.hub.protocol.messages import CodecSpec
-from disttrain.worlds.weighing import Weights, norm_beside_work, with_work, without_work
+from disttrain.worlds.weighing import Weights, norm_without_work, with_work, without_work
 
 NO_FRAGMENT = -1
 
@@ -37,7 +37,7 @@ class Codec:
         """Returns the length of the update in one worker's row ``[b]``, which is in the host's memory."""
         return length_of(row)
 
-    def recipe(self, rows: Tensor) -> CodecSpec | None:
+    def codec_spec(self, rows: Tensor) -> CodecSpec | None:
         """Describes ``rows [L, b]`` to a coordinator, which may then answer with their mean; None if it cannot."""
         return None
 
@@ -64,7 +64,7 @@ class Floats(Codec):
 
     is_averaged = True
 
-    def recipe(self, rows: Tensor) -> CodecSpec:
+    def codec_spec(self, rows: Tensor) -> CodecSpec:
         dtype, entries = str(rows.dtype).removeprefix("torch."), rows.shape[1]
         return CodecSpec(dtype=dtype, vectors=((1, entries),), mean_bytes=entries * rows.element_size())
 
@@ -199,10 +199,10 @@ class Message(NamedTuple):
         return self.rows if self.header.work is None else with_work(self.rows, self.header.work)
 
     def norm_of(self, payload: Tensor) -> float:
-        return self.codec.norm_of(payload) if self.header.work is None else norm_beside_work(self.codec.norm_of, payload)
+        return self.codec.norm_of(payload) if self.header.work is None else norm_without_work(self.codec.norm_of, payload)
 
-    def recipe(self) -> CodecSpec | None:
-        spec = self.codec.recipe(self.rows)
+    def codec_spec(self) -> CodecSpec | None:
+        spec = self.codec.codec_spec(self.rows)
         return spec if spec is None or self.header.work is None else spec.model_copy(update={"has_work": True})
 
     def result(self, payloads: Tensor, attendance: Attendance) -> Result:

@@ -59,7 +59,7 @@ class ModelPart:
         """Returns the lengths of whole vectors, as metrics; none if that would need other processes."""
         return {name: float(lengths(vector)) for name, vector in vectors.items()}
 
-    def at_their_momenta(
+    def to_momentum_owners(
         self, deltas: Deltas, fragment: Fragment, owners: Mapping[Tensor, Sequence[int]], names: Mapping[Tensor, str]
     ) -> Deltas:
         """Moves the deltas of the parameters in ``names`` to the processes that own their momenta. Returns this process's."""

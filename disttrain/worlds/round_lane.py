@@ -116,7 +116,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
         progress, guard, codec_spec = round.progress, None, None
         if message is not None and (update := message.header.update) is not None:
             progress = progress.model_copy(update=_progress_fields(update, message.header.fragment))
-            guard, codec_spec = _guard_for(update, message), message.recipe()
+            guard, codec_spec = _guard_for(update, message), message.codec_spec()
         with_anchor = progress.model_copy(update={"anchor": _checksum(round.sample)})
         sent = self.log.send(round.step, payload, with_anchor, round.step - round.tick, guard, codec_spec)
         with self.receiving():

@@ -20,7 +20,7 @@ from disttrain.core.batching import in_batches
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import checksum, sha256_of
-from disttrain.worlds.by_value import DTYPES, is_frozen, round_alike, sample_of
+from disttrain.worlds.by_value import DTYPES, equal_up_to_rounding, is_frozen, sample_of
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
@@ -40,7 +40,7 @@ Receivers = dict[str, tuple[int, ...]]
 
 
 @torch.no_grad()
-def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) -> None:
+def sync_initial_state(module: nn.Module, world: World, ignored: Collection[str] = ()) -> None:
     """Gives every worker the parameters and buffers of worker 0, except those named in ``ignored``.
 
     If they are equal already, each worker sends 32 bytes. Untrained LoRA matrices that differ are drawn again, from one seed.
@@ -63,7 +63,7 @@ def start_alike(module: nn.Module, world: World, ignored: Collection[str] = ()) 
     if quantized := [name for name in receivers if hasattr(tensors[name], "quant_state")]:
         raise UserError(f"the workers' quantized weights differ, first in {quantized[0]}: load the same model on every host")
     frozen = [name for name in receivers if is_frozen(tensors[name])]
-    if frozen and speaks(world):
+    if frozen and logs_for_host(world):
         logger.warning("the workers' frozen weights differ, first in %s: load the same revision on every host", frozen[0])
     cure = "" if frozen else " To avoid this, set one seed before the model is made, or load the same weights."
     sent = tensors | widened
@@ -124,7 +124,7 @@ def _merge_sound_rows(world: World, counts: bool, average: bool, message: Tensor
     return rank_ordered_mean(rows)[None] if average else rows[:1]
 
 
-def speaks(world: World) -> bool:
+def logs_for_host(world: World) -> bool:
     """Returns whether this process logs for its host. Each host may have a console of its own."""
     return world.site.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
 
@@ -166,7 +166,7 @@ def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str,
     if not places:  # the worker that differed has just left the elastic run
         return {}
     samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in places])[None])[0]
-    differ = dict(zip(places, (~round_alike(samples, samples[:1]).all(0)).tolist(), strict=True))
+    differ = dict(zip(places, (~equal_up_to_rounding(samples, samples[:1]).all(0)).tolist(), strict=True))
     if frozen := [places[name] for name in places if differ[name] and is_frozen(tensors[name])]:
         raise UserError(_first_difference([kinds[frozen[0] :] for kinds in exacts]))  # a cast would not make them equal
     return differ
@@ -216,7 +216,7 @@ def _redraw_adapters(module: nn.Module, differing: Mapping[str, Tensor], world: 
     for matrix in matrices:
         uniform = torch.rand(matrix.shape, generator=generator, dtype=torch.float32, device="cpu")
         matrix.copy_(uniform.sub_(0.5).mul_(2 * _bound(matrix)))  # one rounding, so all processors give the same bits
-    if speaks(world):
+    if logs_for_host(world):
         logger.info("%d untrained LoRA matrices differed between the workers: all have drawn them again from one seed, "
                     "instead of sending %s", len(matrices), decimal(sum(each.nbytes for each in matrices)))  # fmt: skip
     return True
@@ -255,7 +255,7 @@ class _Transfer:
         self._started = self._reported = time.monotonic()
 
     def announce(self, reason: str, action: str, cure: str = "") -> None:
-        self._reports = speaks(self.world)
+        self._reports = logs_for_host(self.world)
         if self._reports:
             logger.info("%s: %s %s.%s", reason, action, decimal(self.total_bytes), cure)
 

@@ -48,7 +48,7 @@ class Cut(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Holders:
+class ShardHolders:
     """The processes along one axis of a device mesh. All must call :meth:`collect` and :meth:`spread` with the same cuts."""
 
     mesh: Any
@@ -121,7 +121,7 @@ def _buffer(shapes: list[list[tuple[int, ...]]], like: Tensor) -> tuple[Tensor, 
     return flat, sizes, [[next(places).view(shape) for shape in theirs] for theirs in shapes]
 
 
-def division_of(tensor: Any) -> tuple[Holders, Cut] | None:
+def division_of(tensor: Any) -> tuple[ShardHolders, Cut] | None:
     """Returns the processes that shard a DTensor, and its cut; None if it is not sharded. Other placements raise a ValueError."""
     if not is_sharded(tensor):
         return None
@@ -131,7 +131,7 @@ def division_of(tensor: Any) -> tuple[Holders, Cut] | None:
         return None
     if len(axes) > 1 or type(placements[axes[0]]).__name__ != "Shard":
         raise ValueError(f"is placed as {placements}, and not sharded along one axis of its mesh")
-    holders = Holders(mesh, axes[0])
+    holders = ShardHolders(mesh, axes[0])
     return holders, holders.cut(tensor.shape, placements[axes[0]].dim)
 
 

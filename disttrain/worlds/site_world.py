@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.parameters import Fragment, Layout
-from disttrain.worlds.around import WorldAround
+from disttrain.worlds.around import WorldWrapper
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Message, Refusal, Result
 from disttrain.worlds.model_part import FILLER, ModelPart
 from disttrain.worlds.pipelined_lane import PipelinedLane
@@ -33,7 +33,7 @@ LEADER_ATTRIBUTES = ("size", "rank", "ids", "positions", "elastic", "is_private"
 """The attributes that followers take from the leader's world."""
 
 
-class SiteWorld(WorldAround):
+class SiteWorld(WorldWrapper):
     """The run's workers, as one process of a sharded ``site`` sees them. The leader passes its world as ``outer``, others None.
 
     Only the training thread may call it. Jobs use a :class:`SiteLane`.
@@ -117,7 +117,7 @@ class _FollowersLane(PipelinedLane):
         return False
 
 
-class SiteLane(WorldAround, Lane):
+class SiteLane(WorldWrapper, Lane):
     """A lane of a :class:`SiteWorld`. It wraps the real lane in the leader, and a ``_FollowersLane`` in a follower.
 
     The training thread starts jobs, which run in the wrapped lane's threads. The processes' jobs send to each other on the site's

@@ -10,7 +10,7 @@ MOST_SPANS = 100_000
 """Limit for each worker, about 20 MB. Later spans are counted and dropped."""
 SHORTEST_SECONDS = 5e-6
 """Shorter spans are dropped: they are waits for messages that had already arrived."""
-LAST_LOOKED_AT = 1000
+SEARCHED_SPANS = 1000
 """Number of latest spans that are searched for those of the present step."""
 
 
@@ -67,5 +67,5 @@ class Trace:
 
     def fill(self, row: str, name: str) -> None:
         """Records the time since the step began, unless ``row`` has a span since then; for training loops without spans."""
-        if not any(span.row == row and span.end > self._step_began for span in reversed(self.spans[-LAST_LOOKED_AT:])):
+        if not any(span.row == row and span.end > self._step_began for span in reversed(self.spans[-SEARCHED_SPANS:])):
             self.add(row, name, self._step_began, time.perf_counter())

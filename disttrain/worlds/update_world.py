@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.errors import UserError
-from disttrain.worlds.around import WorldAround
+from disttrain.worlds.around import WorldWrapper
 from disttrain.worlds.messages import Attendance, Floats, Header, Message
 from disttrain.worlds.world import InFlight, Lane, World
 
@@ -22,7 +22,7 @@ Note = Callable[[Attendance], None]
 """Receives an update's attendance. It runs in the training thread, when that takes the job's result."""
 
 
-class _Updates(WorldAround):
+class _Updates(WorldWrapper):
     """The base of the world and of its lanes, which refuses every primitive but ``mean``."""
 
     def __init__(self, inner: World, describe: Describe, note: Note) -> None:

@@ -108,7 +108,7 @@ def without_work(messages: Tensor) -> tuple[Tensor, list[float]]:
     return messages[:, :end], messages[:, end:].flatten().to("cpu", copy=True).view(torch.float64).tolist()
 
 
-def norm_beside_work(norm_of: Callable[[Tensor], float], message: Tensor) -> float:
+def norm_without_work(norm_of: Callable[[Tensor], float], message: Tensor) -> float:
     """Returns the norm of the delta in a message ``[b]`` with piggybacked work; NaN if the work is negative or not finite."""
     delta, [work] = without_work(message[None])
     return norm_of(delta[0]) if 0 <= work < math.inf else math.nan

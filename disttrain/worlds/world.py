@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.worlds.lane_rules import check_lent, owned, tensors_in
+from disttrain.worlds.lane_rules import check_lent, checked_copy, tensors_in
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Header, Message, Result, Update
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.side_stream import SideStream
@@ -139,7 +139,7 @@ class InFlight:
         side = nullcontext() if self._stream is None else self._stream.running(self._lent_at, tensors_in(arguments))
         try:
             with torch.no_grad(), side:
-                result = owned(self.job(*arguments), name_of(self.job)) if self._debug else self.job(*arguments)
+                result = checked_copy(self.job(*arguments), name_of(self.job)) if self._debug else self.job(*arguments)
                 ready = self._stream and self._stream.mark()
             self.seconds = time.perf_counter() - start  # before anybody can take the result
             self._future.set_result((result, ready))

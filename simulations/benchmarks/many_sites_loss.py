@@ -20,7 +20,7 @@ from dataclasses import astuple, dataclass, replace
 from statistics import fmean
 
 from disttrain.training.config import load_config
-from disttrain.training.simulation.coordinated_world import Closed, CoordinatedWorld
+from disttrain.training.simulation.coordinated_world import CoordinatedWorld, RoundOutcome
 from disttrain.worlds import StackedWorld, World
 from disttrain.worlds.process.start import start_cpu
 from simulations.shared import small_pythia
@@ -85,7 +85,7 @@ class Training:
 
 
 def coordinated(sites: int) -> World:
-    return CoordinatedWorld(range(sites), sites, lambda _: Closed(range(sites), coordinator=0))
+    return CoordinatedWorld(range(sites), sites, lambda _: RoundOutcome(range(sites), coordinator=0))
 
 
 def loss_of(training: Training) -> float:

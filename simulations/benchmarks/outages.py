@@ -19,8 +19,8 @@ from typing import Literal, NamedTuple
 
 from disttrain.core.random import seed_model
 from disttrain.recording.timeline import Head, Timeline
-from disttrain.training.simulation.coordinated_world import Closed
-from disttrain.training.simulation.late_rows import LateRows
+from disttrain.training.simulation.coordinated_world import RoundOutcome
+from disttrain.training.simulation.late_rows import ReplayedWorkers
 from disttrain.worlds.process.shutdown import stop_with_parent
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods
@@ -70,8 +70,8 @@ def loss_of(training: Training, outages: Sequence[Outage]) -> float:
     module = config.model.build(corpus.task)
     objective = config.objective.begin(module)
     timelines, without = timelines_with(outages, training.workers)
-    rows = LateRows(
-        config, module, corpus, objective, timelines, lambda tick, _: Closed(range(training.workers - (tick in without)))
+    rows = ReplayedWorkers(
+        config, module, corpus, objective, timelines, lambda tick, _: RoundOutcome(range(training.workers - (tick in without)))
     )
     while min(rows.steps) < training.steps:
         rows.tick()

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from disttrain.recording.report.figures import LOOK
+from disttrain.recording.report.figures import SVG_STYLE
 from simulations.shared.places import RESULTS, ROOT
 from simulations.shared.timeline import Bar, draw_timeline, read_trace, steps_of
 
@@ -59,7 +59,7 @@ def draw(name: str, bars: Sequence[Bar]) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    with rc_context(LOOK):
+    with rc_context(SVG_STYLE):
         figure = Figure(figsize=(9, 3.4), layout="constrained")
         draw_timeline(figure.subplots(), bars, steps_of(bars, *SHOWN[name]), (0, 1))
         figure.savefig(RESULTS / f"trace_{name}.png", dpi=110)

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from disttrain.cli.planning.memory import of_an_outline, outline_of
+from disttrain.cli.planning.memory import estimate_from_outline, outline_of
 from disttrain.cli.planning.trial import Trial
 from disttrain.training.config import RunConfig, load_config
 from disttrain.worlds.world import CPU
@@ -64,7 +64,7 @@ def compare(names: list[str]) -> dict[str, tuple[int, int]]:
             )
             task = config.build_corpus().task
             module = outline_of(config, lambda task=task: task, CPU)
-            planned = of_an_outline(config, module, lambda task=task: task, 1, CPU).total
+            planned = estimate_from_outline(config, module, lambda task=task: task, 1, CPU).total
             peak_bytes(small)  # loads libraries
             found[name] = planned, peak_bytes(config)
     return found

@@ -21,7 +21,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from disttrain.cli.planning.choice import Situation, Worker, forecast, rehearsal_of
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast, rehearsal_of
 from disttrain.cli.planning.prediction import Link
 from disttrain.cli.planning.trial import Trial
 from disttrain.core.quantities import parse_bit_rate
@@ -104,7 +104,9 @@ def predict(config: StrategyConfig, workers: int, compute: float, trial: Trial, 
     """Returns the seconds of a step, on this machine."""
     layout = trial.attached.strategy.layout
     waiting_for_cores = rehearsal_of(config, layout, workers).own_seconds * max(0.0, workers / available_cores() - 1)
-    return forecast(config, Situation(layout, (Worker(compute + waiting_for_cores, link),) * workers, is_here=True)).step_seconds
+    return forecast(
+        config, ForecastInputs(layout, (Worker(compute + waiting_for_cores, link),) * workers, is_here=True)
+    ).step_seconds
 
 
 def emulate(folder: Path, workers: int, bandwidth: str, configs: Sequence[Path]) -> None:

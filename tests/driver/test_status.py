@@ -39,7 +39,7 @@ class Recorded(StatusExchange):
         self.counts = StepCounts()
         self.balancer = Balancer(strategy, self.counts)
         super().__init__(strategy, self.balancer)
-        self.keep_records(log_every, last_step, 0)
+        self.start_logging(log_every, last_step, 0)
 
     def step(self, step, loss, stop_requested):
         self.counts.steps = step

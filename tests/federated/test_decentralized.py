@@ -10,15 +10,17 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
-from disttrain.federated.decentralized import MemberProcess, Members
-from disttrain.federated.member import HEADER_BYTES, WATCHER, DecentralizedConfig, Kind, Member, MemberMessage
+from disttrain.federated.decentralized import MemberProcess, SimulatedMembers
+from disttrain.federated.member import HEADER_BYTES, OBSERVER, DecentralizedConfig, Kind, Member, MemberMessage
 from disttrain.federated.participation import LatencyConfig, TraceConfig
 from disttrain.federated.work import Sum
 from tests.federated.quadratics import Quadratics
 
 
-def member(number=0, heard=(-1,) * 12, **config):
-    return Member(number, DecentralizedConfig(**config), 4, 0, torch.tensor(heard, dtype=torch.int32), torch.zeros(2), 0.0, False)
+def member(number=0, last_seen=(-1,) * 12, **config):
+    return Member(
+        number, DecentralizedConfig(**config), 4, 0, torch.tensor(last_seen, dtype=torch.int32), torch.zeros(2), 0.0, False
+    )
 
 
 def federation(kind, num_clients=100, seed=0, participation=None, **config):
@@ -36,7 +38,7 @@ def federation(kind, num_clients=100, seed=0, participation=None, **config):
     return kind(config, config.build(), engine, torch.zeros(3, dtype=torch.float64), problem.sizes, seed)
 
 
-class Watched(Members):
+class Watched(SimulatedMembers):
     """Notes who is asked in which round."""
 
     def __init__(self, *arguments, **more):
@@ -60,7 +62,7 @@ def trace(path, stretches):
 
 
 def test_without_losses_the_result_is_that_of_a_server():
-    by_server, by_members = federation(Federation), federation(Members, enough=1.0)
+    by_server, by_members = federation(Federation), federation(SimulatedMembers, enough=1.0)
     for number in range(12):
         by_server.step()
         counts = by_members.step()
@@ -99,7 +101,7 @@ def test_members_that_are_not_drawn_for_long_are_not_forgotten():
 
 
 def test_a_checkpoint_continues_with_its_round_and_model():
-    whole, first, second = (federation(Members, enough=1.0) for _ in range(3))
+    whole, first, second = (federation(SimulatedMembers, enough=1.0) for _ in range(3))
     for _ in range(8):
         whole.step()
     for _ in range(5):
@@ -115,11 +117,11 @@ def test_a_checkpoint_continues_with_its_round_and_model():
 
 @given(st.integers(0, 1000), st.integers(0, 11))
 def test_the_order_is_the_same_for_all_and_keeps_when_one_is_forgotten(round, lost):
-    heard = [round] * 12
-    order = member(0, heard).order(round)
-    assert order == member(5, heard).order(round)
-    heard[lost] = round - 51
-    assert member(0, heard).order(round) == [each for each in order if each != lost]
+    last_seen = [round] * 12
+    order = member(0, last_seen).order(round)
+    assert order == member(5, last_seen).order(round)
+    last_seen[lost] = round - 51
+    assert member(0, last_seen).order(round) == [each for each in order if each != lost]
 
 
 def test_all_are_drawn_equally_often():
@@ -136,19 +138,19 @@ knowledge = st.lists(st.integers(-1, 9), min_size=12, max_size=12)
 @given(st.lists(st.tuples(st.integers(1, 11), knowledge), min_size=1, max_size=5), st.randoms())
 def test_members_learn_all_that_they_are_told_in_any_order(told, shuffler):
     messages = [
-        MemberMessage(0, Kind.HERE, who, 0, torch.tensor(heard, dtype=torch.int32), torch.zeros(0)) for who, heard in told
+        MemberMessage(0, Kind.HERE, who, 0, torch.tensor(last_seen, dtype=torch.int32), torch.zeros(0)) for who, last_seen in told
     ]
     one, other, before = member(), member(), torch.full((12,), -1)
     for message in messages:
-        list(one.hear(0.0, message))
-        assert (one.heard >= before).all()
-        assert (one.heard >= message.heard).all()
-        before = one.heard
+        list(one.receive(0.0, message))
+        assert (one.last_seen >= before).all()
+        assert (one.last_seen >= message.last_seen).all()
+        before = one.last_seen
     for message in shuffler.sample(messages, len(messages)):
-        list(other.hear(0.0, message))
+        list(other.receive(0.0, message))
     assert one.newest == other.newest
     silent = [each for each in range(1, 12) if each not in dict(told)]
-    assert torch.equal(one.heard[silent], other.heard[silent])
+    assert torch.equal(one.last_seen[silent], other.last_seen[silent])
 
 
 # --- any schedule -----------------------------------------------------------------------------------------------------------
@@ -159,8 +161,8 @@ class Schedule:
 
     def __init__(self, size, delays, aggregators):
         config = DecentralizedConfig(aggregators=aggregators, forget_after=8)
-        heard = torch.full((size,), -1, dtype=torch.int32)
-        self.members = {n: Member(n, config, min(4, size), 0, heard, torch.zeros(1), 0.0, False) for n in range(size)}
+        last_seen = torch.full((size,), -1, dtype=torch.int32)
+        self.members = {n: Member(n, config, min(4, size), 0, last_seen, torch.zeros(1), 0.0, False) for n in range(size)}
         self.delays, self.numbers, self.now, self.round = itertools.cycle(delays), itertools.count(), 0.0, -1
         self.events = [(each.due, next(self.numbers), n, None) for n, each in self.members.items()]
 
@@ -173,9 +175,9 @@ class Schedule:
         elif message.kind == Kind.TRAIN:
             sent = one.trained(self.now, message, Sum(torch.ones(1), 1.0))
         else:
-            sent = one.hear(self.now, message)
+            sent = one.receive(self.now, message)
         for each in sent:
-            if each.to == WATCHER:
+            if each.to == OBSERVER:
                 self.round = max(self.round, each.round)
             heapq.heappush(self.events, (self.now + next(self.delays), next(self.numbers), each.to, each))
         heapq.heappush(self.events, (min(one.due, self.now + 1e3), next(self.numbers), number, None))
@@ -222,10 +224,10 @@ def test_messages_arrive_as_they_were_sent(kind, sender, round):
     message = MemberMessage(7, kind, sender, round, torch.arange(12, dtype=torch.int32), x, 0.3)
     data = message.signed(b"s")
     arrived = read(data)
-    assert len(data) == HEADER_BYTES + message.heard.nbytes + message.x.nbytes
+    assert len(data) == HEADER_BYTES + message.last_seen.nbytes + message.x.nbytes
     assert arrived[:4] == message[:4]
     assert arrived.weight == message.weight
-    assert torch.equal(arrived.heard, message.heard)
+    assert torch.equal(arrived.last_seen, message.last_seen)
     assert torch.equal(arrived.x, x)
 
 
@@ -234,4 +236,4 @@ def test_messages_of_another_run_are_refused():
     with pytest.raises(ValueError, match="another run"):
         read(message.signed(b"other"))
     with pytest.raises(ValueError, match="another run"):
-        read(message._replace(heard=torch.zeros(14, dtype=torch.int32)).signed(b"s"))
+        read(message._replace(last_seen=torch.zeros(14, dtype=torch.int32)).signed(b"s"))

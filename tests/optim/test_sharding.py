@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.optim import COSMOS, SOAP, Muon
-from disttrain.optim.matrices import deal
+from disttrain.optim.matrices import assign_owners
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.traffic import all_gather_wire_bytes
 
@@ -110,7 +110,7 @@ def bytes_counted(world):
 def test_a_step_is_one_gather_of_the_largest_share(workers):
     module = module_of()
     # 8×8 twice, 8×6 and 2×8: the two square ones go to different workers, then 8×6, then 2×8.
-    owners = deal({name: cost(p) for name, p in module.named_parameters() if p.ndim == 2}, 2)
+    owners = assign_owners({name: cost(p) for name, p in module.named_parameters() if p.ndim == 2}, 2)
     shares = [sum(1 + p.numel() for name, p in module.named_parameters() if owners.get(name) == rank) for rank in (0, 1)]
     for payload, wire in workers(2, bytes_counted):
         assert payload == STEPS * 2 * max(shares)
@@ -154,7 +154,7 @@ def test_state_gathered_and_dealt_anew_goes_on_bitwise(workers, saved_by):
 @given(st.lists(st.floats(0.1, 100), min_size=1, max_size=30), st.integers(1, 8))
 def test_every_matrix_has_one_owner_and_no_worker_more_than_its_share(costs, size):
     named = {f"layer{number}": cost for number, cost in enumerate(costs)}
-    owners = deal(named, size)
+    owners = assign_owners(named, size)
     assert owners.keys() == named.keys()
     loads = [sum(cost for name, cost in named.items() if owners[name] == rank) for rank in range(size)]
     assert max(loads) <= sum(costs) / size + (1 - 1 / size) * max(costs) + 1e-9

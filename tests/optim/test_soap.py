@@ -6,7 +6,7 @@ from hypothesis import given, settings, strategies as st
 from torch import nn
 
 from disttrain.optim import SOAP
-from disttrain.optim.soap import eigenvectors, into, out_of, turn_
+from disttrain.optim.soap import eigenvectors, into, out_of, refresh_bases_
 from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, orthogonal
 from tests.reference.soap import ReferenceSOAP
 
@@ -204,7 +204,7 @@ def test_a_turn_leaves_the_momentum_where_it_was_outside_the_bases(seed, shape):
     state, _ = state_of(*shape, seed)
     state["left_basis"] = torch.linalg.qr(gaussian(2, shape[0], shape[0], seed=seed + 5)).Q
     new = dict(state)
-    turn_(new)
+    refresh_bases_(new)
     was = out_of(state["momentum"], (state["left_basis"], state["right_basis"]))
     assert deviation(out_of(new["momentum"], (new["left_basis"], new["right_basis"])), was) < 1e-13
     assert deviation(new["momentum"].norm(dim=(-2, -1)), state["momentum"].norm(dim=(-2, -1))) < 1e-13
@@ -216,7 +216,7 @@ def test_the_second_moment_is_sorted_as_the_columns_of_the_bases_are(seed, shape
     """Eigenvectors in the wrong order: a turn puts them right, up to signs, and takes rows and columns of v' along."""
     state, (rows, columns) = state_of(*shape, seed)
     new = dict(state)
-    turn_(new)
+    refresh_bases_(new)
     assert torch.equal(new["second"], state["second"][:, rows.argsort()][:, :, columns.argsort()])
     same = (new["left_basis"] * eigenvectors(state["left"])).sum(-2).abs()
     assert (same - 1).abs().max() < 1e-6

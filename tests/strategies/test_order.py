@@ -54,7 +54,7 @@ def train(world, steps, runs):
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
     attached.follow(optimizer)
     attached.balancer.begin("equal")
-    attached.status.keep_records(10, steps, 0)
+    attached.status.start_logging(10, steps, 0)
     for step in range(1, steps + 1):
         loss = attached.model(torch.randn(8, 16)).square().mean()
         loss.backward()

@@ -16,7 +16,7 @@ from disttrain.hub.store.joining import new_line
 from disttrain.strategies import strategies
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.integrations import attach as attaching
-from disttrain.training.simulation.coordinated_world import Closed, CoordinatedWorld
+from disttrain.training.simulation.coordinated_world import CoordinatedWorld, RoundOutcome
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
@@ -173,7 +173,7 @@ def test_elastic(study, name, works):
             Loop(Recorded(), 0, name, {"join": line.text()})
         return
     world = (
-        CoordinatedWorld([0, 1], 1, lambda _: Closed([0, 1])) if name == "auto" else StackedWorld(2)
+        CoordinatedWorld([0, 1], 1, lambda _: RoundOutcome([0, 1])) if name == "auto" else StackedWorld(2)
     )  # it chooses by the world
     for weights in as_sites(name, lambda _: line.text()):
         torch.testing.assert_close(weights, simulated(name, world))
@@ -188,7 +188,7 @@ def test_private(study, request, name, works):
             Loop(Recorded(), 0, name, {"join": invite(study.line, "site0").text()})
         return
     request.getfixturevalue("coordinator")
-    expected = simulated(name, CoordinatedWorld([0, 1], 1, lambda _: Closed([0, 1], coordinator=0)))
+    expected = simulated(name, CoordinatedWorld([0, 1], 1, lambda _: RoundOutcome([0, 1], coordinator=0)))
     for weights in as_sites(name, lambda site: invite(study.line, site).text()):
         torch.testing.assert_close(weights, expected)
 

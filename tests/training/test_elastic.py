@@ -90,7 +90,7 @@ def until_told(config, directory, *overrides):
 
     def looking_record(session, *arguments, **named):
         if (directory / "enough").exists():
-            session.stopping.call_finished("it is enough")
+            session.stopping.request_finish("it is enough")
         record(session, *arguments, **named)
 
     with patch.object(Session, "record", looking_record):

@@ -48,7 +48,7 @@ def test_a_step_waits_once(gpu, name):
     attached = attach(module, strategy, StackedWorld(1))
     attached.follow(optimizer, clip_norm=1.0)
     status = attached.status
-    status.keep_records(log_every=1000, last_step=1000, step=0)
+    status.start_logging(log_every=1000, last_step=1000, step=0)
     for step in range(1, 13):  # soap renews its bases in every tenth update
         for parameter in module.parameters():
             parameter.grad = parameter.detach() + 0.1 if parameter.requires_grad else None

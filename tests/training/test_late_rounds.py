@@ -16,7 +16,7 @@ from disttrain.hub.protocol import rules
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.config import load_config
-from disttrain.training.simulation.repeat import Recording
+from disttrain.training.simulation.repeat import RecordedTiming
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
@@ -86,7 +86,7 @@ def test_workers_train_validate_and_save_through_an_outage_and_the_simulator_rep
         folder = shutil.copytree(tmp_path / "run", tmp_path / "damaged", dirs_exist_ok=True)
         damage(folder)
         with pytest.raises(UserError) as error:
-            Recording([folder])
+            RecordedTiming([folder])
         return str(error.value)
 
     assert "worker1.jsonl is in none of these" in refusal(lambda folder: (folder / "timelines/worker1.jsonl").unlink())

@@ -125,7 +125,7 @@ def test_attach_names_a_difference_too(workers):
 
 
 def waits_for_the_last(world):
-    waiting.PATIENCE_SECONDS = 1.0
+    waiting.WARN_AFTER_SECONDS = 1.0
     waiting.WaitWatch(world, ["a", "b", "c"])
     lane = world.lane("rounds")
     with contextlib.redirect_stderr(io.StringIO()) as said:
@@ -143,7 +143,7 @@ def test_a_worker_that_waits_names_the_late_one_and_not_those_that_wait_too(work
 
 
 def test_a_worker_that_does_not_start_is_named(monkeypatch, capsys):
-    monkeypatch.setattr(waiting, "PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(waiting, "WARN_AFTER_SECONDS", 0.0)
     with pytest.raises(RuntimeError, match=r"Timed out waiting \d+ s for worker 1, worker 2 to start"):
         Rendezvous(dist.HashStore(), 0, range(3), timedelta(seconds=0.3))
     assert "s for worker 1, worker 2 to start" in capsys.readouterr().err

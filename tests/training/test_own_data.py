@@ -44,7 +44,7 @@ def with_its_own_file(folder, *overrides):
         return str(error)
     strategy = sessions[0].strategy
     weights = strategy.context.gradient_weights if strategy.replicated else strategy.work
-    return digest, summary or {"site_validation": sessions[0].account.figures}, float(weights)
+    return digest, summary or {"site_validation": sessions[0].account.site_validations}, float(weights)
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "thin_link"])
@@ -53,17 +53,19 @@ def test_hosts_count_by_their_samples_and_all_have_every_figure(launched, hosts,
         2, with_its_own_file, hosts, f"strategy.name={strategy}"
     )
     assert digest == other_digest
-    figures = summary["site_validation"]
-    assert figures == other["site_validation"]
-    held_out = [figures[host]["samples"] for host in (0, 1)]
+    site_validations = summary["site_validation"]
+    assert site_validations == other["site_validation"]
+    held_out = [site_validations[host]["samples"] for host in (0, 1)]
     assert weight / other_weight == pytest.approx((ROWS[0] - held_out[0]) / (ROWS[1] - held_out[1]))
-    assert figures[0]["loss"] < summary["validation_loss"] < figures[1]["loss"]
-    assert f"validation at    worker 1: loss {figures[1]['loss']:.4f} on {held_out[1]} samples" in summary_lines(summary, "byte")
+    assert site_validations[0]["loss"] < summary["validation_loss"] < site_validations[1]["loss"]
+    assert f"validation at    worker 1: loss {site_validations[1]['loss']:.4f} on {held_out[1]} samples" in summary_lines(
+        summary, "byte"
+    )
 
 
 def after_a_site_has_left(folder):
     def remember_it(session):
-        session.site_rows[7] = torch.tensor([1e9, 1e9], dtype=torch.float64)
+        session.site_validation_sums[7] = torch.tensor([1e9, 1e9], dtype=torch.float64)
 
     settings = (f"data.paths=[{folder}/0.jsonl]", "checkpoint.best=validation_loss", "training.validate_every=0")
     return train(folder / "run.yaml", folder / "run", *settings, before_fit=remember_it)[1]
@@ -84,8 +86,8 @@ def with_two_workers_on_the_second_host(folder):
 def test_the_held_out_samples_of_a_host_with_two_workers_count_once(launched, hosts):
     (hosts / "1.jsonl").write_text((hosts / "1.jsonl").read_text().replace("skin", "lungs"))  # all answers are equally long
     summary = launched(3, with_two_workers_on_the_second_host, hosts)[0]
-    figures = [summary["site_validation"][worker] for worker in (0, 1)]
-    pooled = sum(each["loss"] * each["samples"] for each in figures) / sum(each["samples"] for each in figures)
+    site_validations = [summary["site_validation"][worker] for worker in (0, 1)]
+    pooled = sum(each["loss"] * each["samples"] for each in site_validations) / sum(each["samples"] for each in site_validations)
     assert summary["validation_loss"] == pytest.approx(pooled)
 
 

@@ -108,7 +108,7 @@ def test_a_gpus_waiting_counts_where_it_happens():
         with clock.during("evaluation"), traffic.waiting(CUDA):
             time.sleep(0.02)
     assert traffic.state()["exposed_seconds"] >= 0.02
-    assert clock.aside["evaluation_seconds"] + traffic.exposed_seconds <= time.perf_counter() - began
+    assert clock.overhead_seconds["evaluation_seconds"] + traffic.exposed_seconds <= time.perf_counter() - began
 
 
 def test_a_resumed_run_keeps_the_earlier_default(tmp_path):

@@ -247,7 +247,7 @@ def site(config, directory, *overrides):
         (session,) = sessions
         seen.setdefault(session.step + 1, []).extend(indices.tolist())
         if (directory / "enough").exists():
-            session.stopping.call_finished("it is enough")
+            session.stopping.request_finish("it is enough")
         return take(reader, indices)
 
     with patch.object(BatchReader, "take", noting):

@@ -10,7 +10,7 @@ from torch import nn
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import sha256_of
 from disttrain.worlds import same_start
-from disttrain.worlds.same_start import make_equal, start_alike
+from disttrain.worlds.same_start import make_equal, sync_initial_state
 from tests.kit import _in_world, run_workers
 from tests.sockets import bytes_sent
 
@@ -75,7 +75,7 @@ def outcomes(world):
         handler.flush()
         before, counted, sent = digest(module), world.traffic.wire_bytes, bytes_sent()
         random_state = torch.get_rng_state()
-        start_alike(module, world)
+        sync_initial_state(module, world)
         world.gather(torch.zeros(1, 1))  # all that was sent has arrived
         assert torch.equal(random_state, torch.get_rng_state())
         found[name] = {
@@ -88,15 +88,15 @@ def outcomes(world):
             "turned": module.turned,
         }
     own = Adapted(base_seed=world.rank)
-    start_alike(own, world, ignored={"base.weight"})
+    sync_initial_state(own, world, ignored={"base.weight"})
     found["ignored"] = digest(own) == digest(Adapted(base_seed=world.rank))
     with pytest.raises(UserError) as refusal:
-        start_alike(nn.Linear(2, 3 + (world.rank == 2)), world)
+        sync_initial_state(nn.Linear(2, 3 + (world.rank == 2)), world)
     found["other shapes"] = str(refusal.value)
     rounded = Adapted(base_seed=world.rank)
     rounded.base.to([torch.float32, torch.bfloat16][world.rank > 0])
     with pytest.raises(UserError) as refusal:
-        start_alike(rounded, world)
+        sync_initial_state(rounded, world)
     found["a rounded base"] = str(refusal.value)
     for average in (False, True):
         tensors = {

@@ -9,7 +9,7 @@ from hypothesis import example, given, strategies as st
 
 import disttrain.worlds.trace as tracing
 from disttrain.recording.run_folder import RunFolder
-from disttrain.recording.trace import TOUCHING, join_parts, write_part
+from disttrain.recording.trace import OVERLAP_TOLERANCE_SECONDS, join_parts, write_part
 from disttrain.worlds.trace import Trace
 from disttrain.worlds.traffic import EXPOSED, Traffic
 from simulations.shared.timeline import read_trace, steps_of
@@ -65,7 +65,7 @@ def test_no_row_of_the_file_has_two_things_at_once(tmp_path_factory, spans):
         own = sorted((bar for bar in bars if bar.row == row), key=lambda bar: bar.start)
         assert all(before.end <= after.start + 1e-8 for before, after in pairwise(own))
     whole, kept = sum(seconds for _, _, seconds in spans), sum(bar.end - bar.start for bar in bars)
-    assert whole - TOUCHING * len(spans) - 1e-6 <= kept <= whole + 1e-6
+    assert whole - OVERLAP_TOLERANCE_SECONDS * len(spans) - 1e-6 <= kept <= whole + 1e-6
     assert not (path / "parts").exists()
 
 
@@ -73,7 +73,7 @@ def test_a_worker_whose_part_never_comes_is_named_and_the_others_are_shown(tmp_p
     trace = Trace(0, 3)
     fill(trace, 3)
     write_part(tmp_path / "parts", 1, trace)
-    assert join_parts(tmp_path / "parts", [0, 1], RunFolder(tmp_path), patience=0.1) == [0]
+    assert join_parts(tmp_path / "parts", [0, 1], RunFolder(tmp_path), timeout=0.1) == [0]
     bars = read_trace(tmp_path / "trace.json")
     assert {bar.rank for bar in bars} == {1}
     begin, end = steps_of(bars, 0, 2)

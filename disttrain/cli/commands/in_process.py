@@ -47,9 +47,9 @@ def plan(
         devices: With training.sharding=fsdp, the GPUs of each worker. Without it, --workers are the GPUs of a single one.
     """
     preload("disttrain.cli.planning")
-    from disttrain.cli.planning.command import load_subject, plan
+    from disttrain.cli.planning.command import load_config_or_model, plan
 
-    plan(load_subject(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
+    plan(load_config_or_model(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
 
 
 def simulate(
@@ -88,12 +88,12 @@ def simulate(
 def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int:
     preload("disttrain.training.config")
     from disttrain.training.config import load_config
-    from disttrain.training.simulation.repeat import Recording, Repetition
+    from disttrain.training.simulation.repeat import RecordedTiming, ReplayRun
     from disttrain.training.simulation.run import check
 
-    recording, loaded = Recording(folders), load_config(path, list(overrides))
+    recording, loaded = RecordedTiming(folders), load_config(path, list(overrides))
     check(loaded, recording.founders)
-    return _run_here(loaded, lambda folder, stop_request: Repetition(loaded, recording, folder, stop_request))
+    return _run_here(loaded, lambda folder, stop_request: ReplayRun(loaded, recording, folder, stop_request))
 
 
 def federated(

@@ -150,9 +150,9 @@ def status(
 
         serve_page(open_store(run, redeems=False), str(run), port or 0)
     elif json:
-        from disttrain.recording.status.watch import look
+        from disttrain.recording.status.watch import fetch_view
 
-        write_line(look(open_store(run, redeems=False)).model_dump_json(indent=2))
+        write_line(fetch_view(open_store(run, redeems=False)).model_dump_json(indent=2))
     else:
         from disttrain.recording.status.text import status
 

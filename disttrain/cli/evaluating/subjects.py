@@ -18,7 +18,7 @@ from disttrain.tasks.data.finding import TEXT_SUFFIXES
 from disttrain.tasks.data.prepared import MANIFEST, PreparedConfig
 from disttrain.tasks.models import trainers_folder
 from disttrain.tasks.models.lora import adapter_settings, switch_adapters
-from disttrain.tasks.models.pretrained import SETTINGS, described_in, named, read_settings
+from disttrain.tasks.models.pretrained import SETTINGS, config_folder, named, read_settings
 from disttrain.tasks.objectives import Preference
 from disttrain.training.config import RunConfig, load_config
 
@@ -55,7 +55,7 @@ def subject_of(run: str, file: str | None, overrides: Sequence[str]) -> Evaluate
     if path.is_file() and file is not None and Path(file).is_dir() and path.suffix != ".safetensors":
         raise UserError(f"{run} holds no weights: give the run's folder first, and then the data")
     if (saved := trainers_folder.saved_model(path)) is not None:
-        if kind := trainers_folder.other_task(saved):
+        if kind := trainers_folder.non_causal_task(saved):
             raise UserError(f"{saved} holds a model for {kind}, and only causal language models can be evaluated without their "
                             "script: call trainer.evaluate() there")  # fmt: skip
         return _from_transformers(str(saved.absolute()), file, overrides)
@@ -129,7 +129,7 @@ def _from_transformers(path: str, file: str | None, overrides: Sequence[str]) ->
         config = config.model_copy(update={"data": data})
     if len(sources) > 1:
         stages: dict[str, Change] = {"base": partial(switch_adapters, on=False), "trained": partial(switch_adapters, on=True)}
-        qlora = f"model.lora.base_bits=4 model.lora.rank={adapter_settings(described_in(sources[0]), None).get('r')}"
+        qlora = f"model.lora.base_bits=4 model.lora.rank={adapter_settings(config_folder(sources[0]), None).get('r')}"
         bits = ", in 4 bits" if model.has_4_bits else f"; if the adapter was trained by QLoRA, add {qlora}"
         return EvaluatedModel(config, stages, {"trained": named(sources[0]), "base": named(sources[1]) + bits})
     if isinstance(config.objective, Preference):
@@ -140,7 +140,7 @@ def _from_transformers(path: str, file: str | None, overrides: Sequence[str]) ->
 
 
 def _sequence_length(source: huggingface_files.Source) -> int:
-    settings = read_settings(described_in(source) / SETTINGS)
+    settings = read_settings(config_folder(source) / SETTINGS)
     own = settings.get("max_position_embeddings") or settings.get("n_positions")
     return min(own, LONGEST_SEQUENCE) if isinstance(own, int) and own > 0 else LONGEST_SEQUENCE
 

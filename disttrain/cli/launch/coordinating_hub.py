@@ -18,7 +18,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from disttrain.core.errors import UserError, tell_plainly
+from disttrain.core.errors import UserError, exit_without_traceback
 from disttrain.core.log import logger, write_line
 from disttrain.hub.server.serving import OwnHub
 from disttrain.hub.store.join_lines import JoinLine
@@ -111,7 +111,7 @@ def _coordinator_main() -> None:
     try:
         coordinate(JoinLine.parse(os.environ[LINE]))
     except UserError as error:
-        tell_plainly(error)
+        exit_without_traceback(error)
         raise
 
 

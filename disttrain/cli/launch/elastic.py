@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from disttrain.cli.launch.log_relay import say
 from disttrain.cli.launch.restarts import clean_up_attempt, may_begin_again, resuming
-from disttrain.cli.launch.supervision import Ending, forget_reports, say_ending, supervise
+from disttrain.cli.launch.supervision import Ending, delete_failure_reports, report_ending, supervise
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger, write_line
 from disttrain.hub.protocol import rules
@@ -78,7 +78,7 @@ def train(command: Sequence[str], folder: Path, config: RunConfig, workers: int,
 
     stop = StopRequest().listen()
     with own_hub(options.listen, folder) if options.hub is None else nullcontext(_line_at(options.hub, options.least)) as line:
-        return say_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
+        return report_ending(lead(line, command, folder, config, workers, options, restarts, stop), folder)
 
 
 def _line_at(hub: str, least: int) -> JoinLine:
@@ -132,7 +132,7 @@ def lead(
         run_state = begin(failed)
         _print_join_command(line, folder, serves=options.hub is None)
         while True:
-            forget_reports(folder)
+            delete_failure_reports(folder)
             pool = WorkerPool(command, folder, run_state, line, range(workers), restarts, processes=processes)
             ending = supervise(pool.processes, stop, folder, partial(_watch, pool, run_state))
             pool.report_ended_workers()
@@ -194,7 +194,7 @@ def _end(run_state: RunState, stop: StopRequest, ending: Ending, folder: Path) -
         _serve_other_hosts(run_state, stop, ending, folder)
     if ending.code == FAILED and any(notice.kind == "done" for notice in run_state.notices) and not stop:
         return Ending(DONE, "the run has ended on other hosts, and its results are there")
-    if ending == Ending(STOPPED) and rules.stopper(run_state.notices) is not None:
+    if ending == Ending(STOPPED) and rules.stop_requester(run_state.notices) is not None:
         return Ending(STOPPED, "the run was stopped from elsewhere, and saved")
     return ending
 

@@ -107,7 +107,7 @@ def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
         raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
                         "continue it, or begin another with a new run.directory")  # fmt: skip
     if found.fault:
-        start = max((continuation.rounds_of(states.facts(each)) for each in states.versions()), default=0)
+        start = max((continuation.rounds_of(states.metadata(each)) for each in states.versions()), default=0)
         begin_a_new_log(line, address, new_spec(0, config=terms.for_sites(config), start=start))
         logger.info(f"{found.fault}, so it goes on from {folder.path}, which has round {start}. {words_for_sites(before, line)}")
     elif before.place != line.place:

@@ -20,7 +20,7 @@ from disttrain.cli.launch.failover import own_hub
 from disttrain.cli.launch.federated import take_part
 from disttrain.cli.launch.log_relay import say
 from disttrain.cli.launch.restarts import has_begun_again, may_begin_again, resuming
-from disttrain.cli.launch.supervision import WORKER, Ending, forget_reports, say_ending, supervise
+from disttrain.cli.launch.supervision import WORKER, Ending, delete_failure_reports, report_ending, supervise
 from disttrain.cli.launch.worker_pool import WorkerPool
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger, write_line
@@ -86,7 +86,7 @@ def join(
         with claimed_folder(loaded) as folder, ExitStack() as stack:
             host = JoinedHost(path, with_directory(overrides, loaded, folder), folder, workers, restarts, stack, name)
             logger.info(f"logs are in {folder.path / 'logs'}")
-            return say_ending(host.take_part(line, run_state), folder.path)
+            return report_ending(host.take_part(line, run_state), folder.path)
 
 
 def named_code(config: str) -> list[str]:
@@ -175,7 +175,7 @@ class JoinedHost:
         with as_user_errors():
             numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
             self._register_as_standby(line, run_state, place)
-        forget_reports(self._folder.path)
+        delete_failure_reports(self._folder.path)
         others_here = run_state.spec.founders if is_loopback(line.host) else 0
         command = [*WORKER, str(self._path), *self._overrides]
         processes = self._processes * self._is_sharded

@@ -57,7 +57,7 @@ def main(arguments: Sequence[str] = sys.argv[1:]) -> NoReturn:
         report_failure(error, info, None)  # printed by the first rank of a host
         time.sleep(GRACE_SECONDS if info.local_rank else 0)
         leave(USERS_MISTAKE)
-    _store = introduce(world, info)  # the rendezvous store must live as long as this function
+    _store = set_up_rendezvous(world, info)  # the rendezvous store must live as long as this function
     stop_request = StopRequest().listen()
     stop_with_parent()
     end(world, info, work(arguments, stop_request, info))
@@ -71,7 +71,7 @@ def rank_info(world: Intracomm) -> RankInfo:
     return RankInfo(world.rank, world.size, host.rank, host.size, launcher="mpirun")
 
 
-def introduce(world: Intracomm, info: RankInfo) -> TCPStore | None:
+def set_up_rendezvous(world: Intracomm, info: RankInfo) -> TCPStore | None:
     """Sets up torch's rendezvous: rank 0 serves a TCPStore on a free port, and broadcasts its address.
 
     All ranks must call it. Returns the store on rank 0, and None on the others.

@@ -36,7 +36,7 @@ def _restart_obstacle(run_state: RunState, has_checkpoint: bool, is_first_host: 
     """Returns why this host cannot restart the run; empty if it can."""
     spec = run_state.spec
     others_have_trained = run_state.newest.number > 0 and any(site_slot.place != spec.place for site_slot in run_state.site_slots)
-    if run_state.is_over or rules.stopper(run_state.notices) is not None:
+    if run_state.is_over or rules.stop_requester(run_state.notices) is not None:
         return "the run has ended, or was asked to stop"
     if reason := run_state.connection.given_up:
         return f"the hub is out of reach ({reason})"

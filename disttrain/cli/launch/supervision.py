@@ -174,17 +174,17 @@ def start_until_final(start: Callable[[int], Ending], folder: Path, max_restarts
     """
     left = max_restarts
     for restarts in count():
-        forget_reports(folder)
+        delete_failure_reports(folder)
         ending = start(restarts)
         if ending.final or not (left or ending.wanted):
             break
         more = "" if ending.wanted else f", {left} restart{'s' * (left > 1)} left"
         say(f"{ending.reason}; starting all workers again{more}", folder)
         left -= not ending.wanted
-    return say_ending(ending, folder)
+    return report_ending(ending, folder)
 
 
-def say_ending(ending: Ending, folder: Path) -> int:
+def report_ending(ending: Ending, folder: Path) -> int:
     """Prints why the run ended and, after a failure, how to continue it. Returns the exit code."""
     if ending.reason:
         say(ending.reason, folder)
@@ -215,10 +215,10 @@ def ending_of(failures: Mapping[int, int], folder: Path) -> Ending:
     late = [r for r in reports.values() if "timed out" in r["reason"].lower()]
     if late and rank not in reports:
         return Ending(FAILED, f"rank {rank} failed: it did not answer within launch.timeout", final=False)
-    return Ending(FAILED, f"rank {rank} failed: {reason_of(rank, failures[rank], folder)}", final=False)
+    return Ending(FAILED, f"rank {rank} failed: {failure_reason(rank, failures[rank], folder)}", final=False)
 
 
-def reason_of(rank: int, code: int, folder: Path) -> str:
+def failure_reason(rank: int, code: int, folder: Path) -> str:
     """Returns why a worker ended: from its failure report if it wrote one, else from its exit code and its log."""
     reports = _reports(folder)
     if rank in reports:
@@ -238,7 +238,7 @@ def reason_of(rank: int, code: int, folder: Path) -> str:
     return f"it ended with exit code {code}" + (f": {log_lines[-1]}" if log_lines else "")
 
 
-def public_reason_of(rank: int, code: int, folder: Path) -> str:
+def public_failure_reason(rank: int, code: int, folder: Path) -> str:
     """Returns why a worker ended, in words that other sites may see: no text from its error or its log, and no path."""
     if reason := _reports(folder).get(rank, {}).get("public_reason"):
         return reason
@@ -261,7 +261,7 @@ def ending_by_signal(name: str, folder: Path, started: float) -> Ending:
     return Ending(STOPPED, f"stopped by {name} and saved")
 
 
-def forget_reports(folder: Path) -> None:
+def delete_failure_reports(folder: Path) -> None:
     """Deletes the failure reports and rescue markers that workers have left in the run folder."""
     for report in (*folder.glob("failure.rank*.json"), *folder.glob(f"{RESCUING}*")):
         report.unlink()
@@ -321,7 +321,7 @@ def supervise(workers: Processes, stop: StopRequest, folder: Path, watch: Callab
         while (ending := watch(workers.exit_codes())) is None:
             warnings.show_new()
             if stop.signal is not None:
-                forget_reports(folder)  # earlier failures no longer matter, only whether the workers can save
+                delete_failure_reports(folder)  # earlier failures no longer matter, only whether the workers can save
                 codes = workers.stop()
                 if codes and set(codes.values()) == {STOPPED}:  # a user's script may keep its run elsewhere
                     return Ending(STOPPED, f"stopped by {stop.signal} and saved")

@@ -20,9 +20,9 @@ from disttrain.cli.launch.supervision import (
     Process,
     Processes,
     ending_of,
+    failure_reason,
     log_stems,
-    public_reason_of,
-    reason_of,
+    public_failure_reason,
     start_worker,
 )
 from disttrain.hub.protocol import rules
@@ -165,10 +165,10 @@ class WorkerPool:
 
     def _handle_lost_worker(self, index: int, code: int) -> None:
         run_state, number = self._run_state, self.numbers[index]
-        run_state.post_briefly("gone", number, public_reason_of(number, code, self._folder))
+        run_state.post_briefly("gone", number, public_failure_reason(number, code, self._folder))
         self._lost.add(index)
         site_slot = run_state.site_slots[number]
-        what = f"{site_slot.label} has ended: {reason_of(number, code, self._folder)}"
+        what = f"{site_slot.label} has ended: {failure_reason(number, code, self._folder)}"
         with suppress(Cancelled):
             if self.restarts and self._has_state_source():
                 self.numbers[index] = run_state.enrol(

@@ -1,14 +1,14 @@
 """Three lines of advice in ``disttrain plan``: the daily use of a bucket, the gain of one more worker, and of a coordinator."""
 
-from disttrain.cli.planning.choice import LONGEST_REHEARSAL, Situation, forecast, rehearsal_of, rounds_that_gain
+from disttrain.cli.planning.choice import LONGEST_REHEARSAL, ForecastInputs, forecast, rehearsal_of, rounds_that_gain
 from disttrain.compression.coordinator_mean import compressor_of_mean
 from disttrain.hub.protocol.announcements import WORTH_A_COORDINATOR
 from disttrain.hub.protocol.bucket_costs import DailyUse
 from disttrain.recording.display import readable_bytes
 from disttrain.strategies import StrategyConfig
-from disttrain.strategies.auto.decision import Load, Thrift, decide
+from disttrain.strategies.auto.decision import CostSaving, LinkLoad, decide
 from disttrain.strategies.auto.measuring import SECOND
-from disttrain.strategies.auto.speedup import OneMore
+from disttrain.strategies.auto.speedup import ExtraWorkerGain
 from disttrain.strategies.gossip.engine import GossipConfig
 from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
@@ -17,7 +17,7 @@ REPORT_BYTES = 48
 """``auto``'s workers exchange their measurements once in a round."""
 
 
-def bucket_advice(strategy: StrategyConfig, situation: Situation) -> str:
+def bucket_advice(strategy: StrategyConfig, situation: ForecastInputs) -> str:
     """Returns the line on a run's daily use of a bucket.
 
     The line is for the config's strategy, if an elastic run can use it and its payloads are known. Otherwise it is for ``auto``.
@@ -37,17 +37,17 @@ def _can_be_planned(strategy: StrategyConfig) -> bool:
     return isinstance(strategy, LocalUpdatesConfig | GossipConfig)
 
 
-def daily_use_of_auto(situation: Situation) -> tuple[str, DailyUse]:
+def daily_use_of_auto(situation: ForecastInputs) -> tuple[str, DailyUse]:
     sites, step = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
-    thrift = Thrift.for_a_bucket(situation.steps)
-    load = Load.of(situation.layout, situation.entry_bytes, sites, elastic=True, thrift=thrift)
+    cost_saving = CostSaving.for_a_bucket(situation.steps)
+    load = LinkLoad.of(situation.layout, situation.entry_bytes, sites, elastic=True, cost_saving=cost_saving)
     rounds = decide(load, situation.link.speed, step, step, may_average_gradients=False)
     assert rounds is not None
     sizes = [load.fragment_bytes] * load.fragments + [REPORT_BYTES]
     return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
 
 
-def daily_use(strategy: StrategyConfig, situation: Situation) -> DailyUse | None:
+def daily_use(strategy: StrategyConfig, situation: ForecastInputs) -> DailyUse | None:
     """Returns the strategy's daily use of a bucket, or None if its first rounds have no exchange."""
     sites, rehearsed = len(situation.workers), strategy
     if isinstance(strategy, ThinLinkConfig) and strategy.period > LONGEST_REHEARSAL:  # the same exchanges, in fewer steps
@@ -62,14 +62,16 @@ def daily_use(strategy: StrategyConfig, situation: Situation) -> DailyUse | None
     return DailyUse.of(sites, sizes, steps * forecast(strategy, situation).step_seconds) if sizes else None
 
 
-def one_more(situation: Situation) -> str:
+def one_more(situation: ForecastInputs) -> str:
     """Returns the line on the gain of one more worker. It is empty unless ``auto`` would make rounds that beat one machine."""
     if (rounds := rounds_that_gain(situation)) is None:
         return ""
-    return OneMore.beside(len(situation.workers), situation.speed, rounds.period, situation.optimizer, situation.steps).verdict
+    return ExtraWorkerGain.of(
+        len(situation.workers), situation.speed, rounds.period, situation.optimizer, situation.steps
+    ).verdict
 
 
-def coordinator(situation: Situation) -> str:
+def coordinator(situation: ForecastInputs) -> str:
     """Returns the line on the bytes that a coordinator saves. It is empty unless an elastic run would gain by one."""
     signs = ThinLinkConfig().compressor
     sizes = [unit.numel for unit in situation.layout.units]

@@ -14,7 +14,7 @@ from disttrain.cli.planning.prediction import Link, Rehearsal, rehearse, stand_i
 from disttrain.compression import PowerSGD
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout
-from disttrain.strategies.auto.decision import FRAGMENTS, Load, RoundSettings, decide
+from disttrain.strategies.auto.decision import FRAGMENTS, LinkLoad, RoundSettings, decide
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
@@ -34,7 +34,7 @@ class Worker(NamedTuple):
     link: Link
 
 
-class Situation(NamedTuple):
+class ForecastInputs(NamedTuple):
     """The inputs of a forecast: the trained parameters, each worker's speed and link, the optimizer, and the run's steps."""
 
     layout: Layout
@@ -81,15 +81,15 @@ class Situation(NamedTuple):
         return min(each.link for each in self.workers)
 
     @property
-    def load(self) -> Load:
-        return Load.of(self.layout, self.entry_bytes, len(self.workers))
+    def load(self) -> LinkLoad:
+        return LinkLoad.of(self.layout, self.entry_bytes, len(self.workers))
 
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
         step = max(1, round(self.compute_seconds * SECOND))
         return decide(self.load, self.link.speed, step, step, may_average_gradients and not self.is_sharded)
 
-    def without(self, number: int) -> "Situation":
+    def without(self, number: int) -> "ForecastInputs":
         """Returns the situation without worker ``number``. The other workers divide the same batch."""
         others, longer = self.workers[:number] + self.workers[number + 1 :], len(self.workers) / (len(self.workers) - 1)
         return self._replace(workers=tuple(each._replace(step_seconds=each.step_seconds * longer) for each in others))
@@ -154,7 +154,7 @@ def rehearsal_of(
     return rehearsal.scaled(size, bytes_sent)
 
 
-def forecast(config: StrategyConfig, situation: Situation) -> Forecast:
+def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
     rehearsed, longer = config, 1.0
     if isinstance(config, ThinLinkConfig) and config.period > LONGEST_REHEARSAL:
         longer = config.period / LONGEST_REHEARSAL
@@ -184,7 +184,7 @@ def strategy_for(rounds: RoundSettings | None, steps: int | None = None) -> Stra
     return ThinLinkConfig(period=rounds.period, fragments=FRAGMENTS, delay=rounds.delay, refines_steps=refines)
 
 
-def forecasts(situation: Situation) -> list[Forecast]:
+def forecasts(situation: ForecastInputs) -> list[Forecast]:
     """Returns the usual forecasts: one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
@@ -194,19 +194,19 @@ def forecasts(situation: Situation) -> list[Forecast]:
     return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
 
 
-def forecast_of_auto(situation: Situation) -> Forecast:
+def forecast_of_auto(situation: ForecastInputs) -> Forecast:
     """Returns the forecast of the strategy that ``auto`` chooses. The situation must have several workers."""
     return forecast(strategy_for(situation.decision(), situation.steps), situation)
 
 
-def rounds_that_gain(situation: Situation) -> RoundSettings | None:
+def rounds_that_gain(situation: ForecastInputs) -> RoundSettings | None:
     """Returns the rounds of ``auto``, if it makes any and they beat one machine."""
     if len(situation.workers) == 1 or forecast_of_auto(situation).speedup < NEARLY:
         return None
     return situation.decision()
 
 
-def not_worth_adding(situation: Situation) -> dict[int, float]:
+def not_worth_adding(situation: ForecastInputs) -> dict[int, float]:
     """Returns the workers that barely speed up learning, or slow it down, each with the factor by which it changes the speed.
 
     Workers are left out one after another, the least useful first. The last one always stays.
@@ -223,7 +223,7 @@ def not_worth_adding(situation: Situation) -> dict[int, float]:
     return found
 
 
-def _rate_of_learning(situation: Situation) -> float:
+def _rate_of_learning(situation: ForecastInputs) -> float:
     """Returns the batches in a second that one machine would need to learn as fast as these workers do together."""
     speedup = forecast_of_auto(situation).speedup if len(situation.workers) > 1 else 1.0
     return speedup / situation.batch_seconds

@@ -17,7 +17,7 @@ from disttrain.cli.planning.advice import bucket_advice
 from disttrain.cli.planning.choice import (
     ALONE,
     Forecast,
-    Situation,
+    ForecastInputs,
     Worker,
     forecast,
     forecast_of_auto,
@@ -25,7 +25,7 @@ from disttrain.cli.planning.choice import (
     not_worth_adding,
     rounds_that_gain,
 )
-from disttrain.cli.planning.memory import MemoryEstimate, of_a_trial, of_an_outline, outline_of
+from disttrain.cli.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, outline_of
 from disttrain.cli.planning.prediction import Link
 from disttrain.cli.planning.sharding import advice_on_sharding, is_plain_fsdp, memory_to_shard, workers_and_devices
 from disttrain.cli.planning.trial import Trial
@@ -37,8 +37,8 @@ from disttrain.core.random import seed_model
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.recording.display import Display, readable_bytes
 from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
-from disttrain.strategies.auto.announcements import CURES, budget_text, decision_text, rounded_time
-from disttrain.strategies.auto.decision import BEARABLE
+from disttrain.strategies.auto.announcements import SPEEDUP_ADVICE, budget_text, decision_text, rounded_time
+from disttrain.strategies.auto.decision import MOST_WAITING_PERCENT
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, RateFactors
 from disttrain.strategies.roles import ForwardOnly
@@ -68,7 +68,7 @@ class PlannedModel(NamedTuple):
     is_here: bool = False
 
 
-def load_subject(path: str, overrides: Sequence[str], step_time: str | None) -> LoadedConfig:
+def load_config_or_model(path: str, overrides: Sequence[str], step_time: str | None) -> LoadedConfig:
     """Loads a config, or makes one for a model on Hugging Face or in a folder."""
     is_model = (Path(path) / "config.json").is_file() or not (Path(path).exists() or path.endswith((".yaml", ".yml")))
     if not is_model:
@@ -112,7 +112,7 @@ def plan(
     else:
         subject = outlined(config, num_workers, seconds, elsewhere)
     workers = (Worker(subject.step_seconds * max(relative) / speed, link) for speed, link in zip(relative, links, strict=True))
-    situation = Situation(
+    situation = ForecastInputs(
         subject.layout,
         tuple(workers),
         config.optimizer.name,
@@ -141,7 +141,7 @@ def plan(
 def _show_memory(
     display: Display,
     loaded: LoadedConfig,
-    situation: Situation,
+    situation: ForecastInputs,
     memory: MemoryEstimate,
     taken: Forecast,
     devices: int,
@@ -158,7 +158,7 @@ def _show_memory(
         display.announce({"shard": advice_on_sharding(shared, capacity)})
 
 
-def _advise(display: Display, strategy: StrategyConfig, situation: Situation, among: Sequence[Forecast]) -> None:
+def _advise(display: Display, strategy: StrategyConfig, situation: ForecastInputs, among: Sequence[Forecast]) -> None:
     display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
     display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
@@ -175,7 +175,7 @@ def _sharded_line(devices: int, is_measured: bool) -> str:
     )
 
 
-def _forecast_to_run(loaded: LoadedConfig, situation: Situation, rows: list[Forecast]) -> Forecast:
+def _forecast_to_run(loaded: LoadedConfig, situation: ForecastInputs, rows: list[Forecast]) -> Forecast:
     """Returns the forecast of the strategy that the config names, or else of the one that ``auto`` chooses."""
     if len(situation.workers) == 1:
         return rows[0]
@@ -184,7 +184,7 @@ def _forecast_to_run(loaded: LoadedConfig, situation: Situation, rows: list[Fore
     return next(own, None) or forecast_of_auto(situation)
 
 
-def advice(situation: Situation) -> dict[str, str]:
+def advice(situation: ForecastInputs) -> dict[str, str]:
     """Returns the lines that recommend ``auto``'s choice, or one machine alone if that choice does not beat it."""
     if len(situation.workers) == 1:
         return {"take": ALONE}
@@ -194,12 +194,12 @@ def advice(situation: Situation) -> dict[str, str]:
     is_the_links_fault = not taken.worth.beats_one_machine and taken.speedup < 0.9 * situation.speed
     return {
         "take": settings if taken.worth.beats_one_machine else ALONE,
-        "because": taken.worth.verdict(len(situation.workers)) + f"; {CURES}" * is_the_links_fault,
+        "because": taken.worth.verdict(len(situation.workers)) + f"; {SPEEDUP_ADVICE}" * is_the_links_fault,
         "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
     }
 
 
-def learning_rate(situation: Situation) -> str:
+def learning_rate(situation: ForecastInputs) -> str:
     """Returns the advice on the learning rate. It is empty unless ``auto`` would make rounds that beat one machine."""
     if rounds_that_gain(situation) is None:
         return ""
@@ -207,12 +207,12 @@ def learning_rate(situation: Situation) -> str:
     return "" if factors is None else factors.advice(len(situation.workers))
 
 
-def better_row(situation: Situation, rows: Sequence[Forecast]) -> str:
+def better_row(situation: ForecastInputs, rows: Sequence[Forecast]) -> str:
     """Names a strategy that is estimated to learn clearly faster than ``auto``'s; empty if there is none."""
     best = max(rows, key=lambda each: each.speedup)
     if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_of_auto(situation).speedup):
         return ""
-    rule = f"auto averages whole gradients if workers would wait for at most {BEARABLE} % of a step, and otherwise makes rounds"
+    rule = f"auto averages whole gradients if workers would wait for at most {MOST_WAITING_PERCENT} % of a step, and otherwise makes rounds"
     return f"{best}, which may learn faster in this run. But {rule}"
 
 
@@ -277,7 +277,7 @@ def measured(config: RunConfig, num_workers: int, planned_for: torch.device | No
         **config.model.choices_made(trial.attached.module),
         "compute": f"{seconds * 1e3:,.1f} ms a step, measured here on {device.type}; threads: {threads}",
     }
-    memory = of_a_trial(trial, planned_for or device)
+    memory = estimate_from_trial(trial, planned_for or device)
     return PlannedModel(layout, trial.attached.strategy.x.element_size(), seconds, lines, memory, is_here=device == CPU)
 
 
@@ -299,14 +299,14 @@ def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: t
         "compute": f"{step_seconds * 1e3:,.1f} ms a step, as given",
     }
     with users_mistakes():
-        memory = of_an_outline(config, module, task, num_workers, device)
+        memory = estimate_from_outline(config, module, task, num_workers, device)
     return PlannedModel(lay_out(trained, CACHE_LINE_BYTES // entry_bytes), entry_bytes, step_seconds, lines, memory)
 
 
 # --- the table ---------------------------------------------------------------------------------------------------------------
 
 
-def compared(config: RunConfig, situation: Situation) -> tuple[list[Forecast], list[Forecast]]:
+def compared(config: RunConfig, situation: ForecastInputs) -> tuple[list[Forecast], list[Forecast]]:
     """Returns two lists of forecasts: the usual strategies, and the config's own strategy if it is not among them."""
     among, own = forecasts(situation), config.strategy
     if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:

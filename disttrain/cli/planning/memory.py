@@ -32,11 +32,11 @@ class MemoryItem(NamedTuple):
 
 
 class MemoryEstimate(NamedTuple):
-    """The memory of one worker on ``device``. ``cures`` are the settings that would lower it, the most harmless first."""
+    """The memory of one worker on ``device``. ``remedies`` are the settings that would lower it, the most harmless first."""
 
     parts: dict[str, MemoryItem]
     device: torch.device
-    cures: list[str]
+    remedies: list[str]
     rows: int = 1
     """The samples of a pass."""
     gathered: int = 0
@@ -71,8 +71,8 @@ class MemoryEstimate(NamedTuple):
             )
         size = size and max(0, size - self.copies) * rows // self.rows
         parts["activations"] = MemoryItem(size, origin + f"; {rows} of them here" * (rows < self.rows))
-        cures = [cure for cure in self.cures if rows > 1 or "gradient_accumulation" not in cure]
-        return self._replace(parts=parts, cures=cures, rows=rows)
+        remedies = [cure for cure in self.remedies if rows > 1 or "gradient_accumulation" not in cure]
+        return self._replace(parts=parts, remedies=remedies, rows=rows)
 
     def devices_for(self, capacity: int) -> int | None:
         """Returns the fewest devices among which a sharded model fits with its reserve; None if no number is enough."""
@@ -87,11 +87,11 @@ class MemoryEstimate(NamedTuple):
         """Says whether all fits into ``capacity`` bytes, with a reserve."""
         needed, room = self.with_reserve, readable_bytes(capacity)
         reserve = f"{readable_bytes(needed)} with a reserve of {100 * RESERVE_SHARE:g} % and {readable_bytes(RESERVE_BYTES)}"
-        cures = f"; to need less, {', or '.join(self.cures)}"
+        remedies = f"; to need less, {', or '.join(self.remedies)}"
         if self.total > capacity:
-            return f"no: {readable_bytes(self.total)} are more than {room}{cures}"
+            return f"no: {readable_bytes(self.total)} are more than {room}{remedies}"
         if needed > capacity:
-            return f"perhaps: {readable_bytes(self.total)} are less than {room}, but it is {reserve}{cures}"
+            return f"perhaps: {readable_bytes(self.total)} are less than {room}, but it is {reserve}{remedies}"
         if self.parts["activations"].size is None:
             return f"if the activations need less than {readable_bytes(capacity - needed)}: all else is {reserve}, of {room}"
         return f"yes: {reserve}, of {room}"
@@ -119,7 +119,7 @@ def outline_of(config: RunConfig, task: Callable[[], Task], device: torch.device
     return module
 
 
-def of_a_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
+def estimate_from_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
     """Returns the memory estimate from a trial that has made some steps.
 
     If ``device`` is of another type than the trial's, a pretrained model has other defaults there, so its outline is used.
@@ -133,7 +133,7 @@ def of_a_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
     return _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
 
 
-def of_an_outline(
+def estimate_from_outline(
     config: RunConfig, module: nn.Module, task: Callable[[], Task], workers: int, device: torch.device
 ) -> MemoryEstimate:
     """Returns the memory estimate of a ``module`` on the meta device.
@@ -215,12 +215,12 @@ def _optimizer_of(config: RunConfig, module: nn.Module) -> MemoryItem:
 
 
 def _remedies(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
-    cures = ["raise training.gradient_accumulation"] * (rows > 1)
+    remedies = ["raise training.gradient_accumulation"] * (rows > 1)
     if not isinstance(model := config.model, HuggingFaceConfig):
-        return [*cures, "take a smaller model"]
+        return [*remedies, "take a smaller model"]
     if not any(map(recomputation.is_recomputed, module.modules())):
-        cures.append("set model.gradient_checkpointing=true")
+        remedies.append("set model.gradient_checkpointing=true")
     if model.lora is None:
-        return [*cures, "train adapters (model.lora.rank=16)"]
+        return [*remedies, "train adapters (model.lora.rank=16)"]
     is_worth_it = not model.has_4_bits and frozen > RESERVE_BYTES
-    return [*cures, *["set model.lora.base_bits=4"] * is_worth_it, "lower data.sequence_length"]
+    return [*remedies, *["set model.lora.base_bits=4"] * is_worth_it, "lower data.sequence_length"]

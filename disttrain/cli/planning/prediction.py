@@ -54,7 +54,7 @@ class Link(NamedTuple):
         """The link as ``auto`` would measure it."""
         return LinkSpeed(round(self.bytes_per_second), round(self.latency_seconds * SECOND))
 
-    def seconds(self, message: Send) -> float:
+    def seconds(self, message: SendEvent) -> float:
         return message.wire_bytes / self.bytes_per_second + message.hops * self.latency_seconds
 
     def __str__(self) -> str:
@@ -67,7 +67,7 @@ class ComputeEvent(NamedTuple):
     share: float
 
 
-class Send(NamedTuple):
+class SendEvent(NamedTuple):
     """A worker starts an exchange, in which it sends ``wire_bytes``. The exchange pays the link's latency ``hops`` times."""
 
     number: int
@@ -75,13 +75,13 @@ class Send(NamedTuple):
     hops: int = 0
 
 
-class Wait(NamedTuple):
+class WaitEvent(NamedTuple):
     """A worker needs the result of the exchange with this number."""
 
     number: int
 
 
-Event: TypeAlias = ComputeEvent | Send | Wait
+Event: TypeAlias = ComputeEvent | SendEvent | WaitEvent
 
 
 def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
@@ -91,7 +91,7 @@ def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
     for event in events:
         if isinstance(event, ComputeEvent):
             now += event.share * step_seconds
-        elif isinstance(event, Send):
+        elif isinstance(event, SendEvent):
             arrivals[event.number] = free = max(now, free) + link.seconds(event)
         else:
             now = max(now, arrivals[event.number])
@@ -127,7 +127,7 @@ class Rehearsal(NamedTuple):
     def scaled(self, size: float, bytes_sent: float) -> Rehearsal:
         """Returns the rehearsal of a model that is ``size`` times as large, and sends ``bytes_sent`` times as much."""
         events = (
-            each._replace(wire_bytes=round(each.wire_bytes * bytes_sent)) if isinstance(each, Send) else each
+            each._replace(wire_bytes=round(each.wire_bytes * bytes_sent)) if isinstance(each, SendEvent) else each
             for each in self.events
         )
         return self._replace(
@@ -135,8 +135,8 @@ class Rehearsal(NamedTuple):
         )
 
     @property
-    def sent(self) -> list[Send]:
-        return [event for event in self.events[self.first_events :] if isinstance(event, Send)]
+    def sent(self) -> list[SendEvent]:
+        return [event for event in self.events[self.first_events :] if isinstance(event, SendEvent)]
 
 
 def stand_in(layout: Layout) -> Layout:
@@ -162,7 +162,7 @@ def rehearse(
 
     DDP's buckets are those of a model that is ``size`` times as large. A sharded worker exchanges its gradients after backward.
     """
-    stage = Stage(num_workers)
+    stage = EventRecordingWorld(num_workers)
     strategy.begin(x, layout, stage)
     if has_adam and isinstance(strategy, ThinLink):
         strategy.expect_adams_steps()
@@ -185,7 +185,7 @@ def rehearse(
     return Rehearsal(tuple(stage.events), len(ends), ends[first - 1], first, state, own_seconds)
 
 
-def _reduce(strategy: Strategy, gradients: Tensor, stage: Stage, size: float, overlap: float) -> None:
+def _reduce(strategy: Strategy, gradients: Tensor, stage: EventRecordingWorld, size: float, overlap: float) -> None:
     """Exchanges gradients as DDP does: each bucket is sent while backward computes the next one.
 
     ``overlap`` is the share of a step in which that happens.
@@ -221,7 +221,7 @@ HOPS: Mapping[str, Callable[[int], int]] = {
 """The number of sequential messages of a collective, given the world size. Other collectives have one."""
 
 
-class Stage(AbsentLane):
+class EventRecordingWorld(AbsentLane):
     """A fake world that records every exchange as an event. It has one worker, and assumes that all peers send the same.
 
     Nothing runs in the background: ``start`` runs its job at once, in the caller's thread.
@@ -237,15 +237,15 @@ class Stage(AbsentLane):
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         members = members_of(ranks, self.size)
-        return Stage(len(members), self.events, self._numbers) if 0 in members else AbsentLane(len(members))
+        return EventRecordingWorld(len(members), self.events, self._numbers) if 0 in members else AbsentLane(len(members))
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         sent, self._hops, self._inside = self.traffic.wire_bytes, 0, True
-        flight = Noted(self.traffic, job, arguments)
+        flight = RecordedInFlight(self.traffic, job, arguments)
         flight.number, flight.events = next(self._numbers), self.events
         flight.run()
         self._inside = False
-        self.events.append(Send(flight.number, self.traffic.wire_bytes - sent, self._hops))
+        self.events.append(SendEvent(flight.number, self.traffic.wire_bytes - sent, self._hops))
         return flight
 
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
@@ -260,12 +260,12 @@ class Stage(AbsentLane):
         return x[:, None].expand(1, senders.shape[1], *x.shape[1:]).clone()
 
 
-class Noted(InFlight):
-    """The handle of a recorded exchange. Taking its result records a ``Wait`` event."""
+class RecordedInFlight(InFlight):
+    """The handle of a recorded exchange. Taking its result records a ``WaitEvent`` event."""
 
     number: int
     events: list[Event]
 
     def take(self) -> Any:
-        self.events.append(Wait(self.number))
+        self.events.append(WaitEvent(self.number))
         return super().take()

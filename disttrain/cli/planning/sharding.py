@@ -1,6 +1,6 @@
 """The changes that ``training.sharding=fsdp`` makes to a plan, and the advice to set it."""
 
-from disttrain.cli.planning.choice import Forecast, Situation
+from disttrain.cli.planning.choice import Forecast, ForecastInputs
 from disttrain.cli.planning.memory import MOST_DEVICES, MemoryEstimate
 from disttrain.core.errors import UserError
 from disttrain.recording.display import readable_bytes
@@ -30,7 +30,7 @@ def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
     return isinstance(loaded.config.strategy, DDPConfig) and (is_named or num_workers == 1)
 
 
-def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: Situation, taken: Forecast) -> MemoryEstimate:
+def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: ForecastInputs, taken: Forecast) -> MemoryEstimate:
     """Returns the memory that a sharded worker divides among its devices, with the strategy's state.
 
     Unless the config asks for plain FSDP, a sharded worker makes rounds on any link.

@@ -19,7 +19,7 @@ from disttrain.training.config import RunConfig
 from disttrain.worlds import StackedWorld
 
 WARM_UP_STEPS, SECONDS = 2, 1.0
-MOST_WITHOUT_A_CORE = 0.2
+MAX_CPU_WAIT_RATIO = 0.2
 """The share of the measured time that threads may wait for a core, before a warning. Torch's threads wait for each other, so one
 busy core can make a step twenty times as long.
 """
@@ -63,12 +63,12 @@ class Trial:
 
     def median_seconds(self) -> float:
         """Returns the median time of a step, after warm-up. Measures for a second, or half a second if the times are stable."""
-        seconds, waited_before = list[float](), seconds_without_a_core()
+        seconds, waited_before = list[float](), cpu_wait_seconds()
         while len(seconds) < 2 or sum(seconds) < (SECONDS / 2 if agree(seconds) else SECONDS):
             start = time.perf_counter()
             self.step()
             seconds.append(time.perf_counter() - start)
-        if seconds_without_a_core() - waited_before > MOST_WITHOUT_A_CORE * sum(seconds) and self.batch[0].is_cpu:
+        if cpu_wait_seconds() - waited_before > MAX_CPU_WAIT_RATIO * sum(seconds) and self.batch[0].is_cpu:
             advice = "stop other programs" + ", or lower launch.threads" * (torch.get_num_threads() > 1)
             logger.warning(f"the measured step had to wait for a core, so the choice of a strategy may be wrong: {advice}")
         return statistics.median(seconds[WARM_UP_STEPS:] or seconds[1:])
@@ -79,7 +79,7 @@ def agree(seconds: Sequence[float]) -> bool:
     return len(seconds) > 3 and max(seconds[-3:]) < 1.1 * min(seconds[-3:])
 
 
-def seconds_without_a_core() -> float:
+def cpu_wait_seconds() -> float:
     """Returns how long this process's threads have waited for a core. Only Linux reports it; elsewhere it is 0."""
     nanoseconds = 0
     for path in Path("/proc/self/task").glob("*/schedstat"):

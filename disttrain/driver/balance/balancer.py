@@ -15,9 +15,9 @@ import torch
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.driver.balance.allocation import Allocation, Change, Row, gradient_weights
-from disttrain.driver.balance.messages import Messages
+from disttrain.driver.balance.messages import BalanceReporter
 from disttrain.driver.balance.settings import BatchRules, PaceSetting, check_pace, given_pace, why_no_skipping
-from disttrain.driver.balance.speeds import FULL, Evidence, Speed, counts_for, rows, shares_for, times_to_skip_by
+from disttrain.driver.balance.speeds import FULL, Speed, SpeedEvidence, counts_for, rows, shares_for, times_to_skip_by
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of, steps_late, trains_on
 from disttrain.worlds.timer import Effort
@@ -66,13 +66,13 @@ class Balancer:
         self.weight = self.last_weight = 1.0
         self.totals: dict[int, Effort] = {}
         self.has_skipped = self.measures = self.asks = False
-        self.hindrance = ""
+        self.skip_obstacle = ""
         self.epochs: float | None = None
         self.steps_taken = self.most = self.outrun_until = 0
         self.slowest_step_seconds = self.fastest_step_seconds = 0.0
         self._is_active = self._sets_pace = self._was_told_to_skip = self._has_own_data = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
-        self._evidence = Evidence()
+        self._evidence = SpeedEvidence()
         self._unable: list[int] = []  # the workers whose loops cannot skip steps
         self._waited_for_slower = self._ahead = 0  # microseconds
         self._last_window = 0  # the tick at which the last window has ended
@@ -106,7 +106,7 @@ class Balancer:
                 check_pace(self.table.pace, self._strategy)
             self._sets_pace = pace == "auto"
             self.measures = self._strategy.lockstep
-        self._messages = Messages(world, say)
+        self._messages = BalanceReporter(world, say)
         self._trusts_clock, self._weighs_gradients = trusts_clock, weighs_gradients
         self._own_workers: list[int] = world.ids.tolist()
         self._is_active = True
@@ -275,9 +275,9 @@ class Balancer:
 
     @property
     def _may_skip(self) -> bool:
-        return (self.asks or self._world.elastic) and not self.hindrance
+        return (self.asks or self._world.elastic) and not self.skip_obstacle
 
-    def hear(self, efforts: Mapping[int, Effort]) -> None:
+    def receive_efforts(self, efforts: Mapping[int, Effort]) -> None:
         """Takes one window's efforts of the workers that are present, and may change the table.
 
         All workers must call it with the same efforts, after the same step.
@@ -294,7 +294,7 @@ class Balancer:
         self._unable = [
             worker for worker, each in efforts.items() if (not each.may_skip if each.steps else worker in self._unable)
         ]
-        if self._evidence.hear(efforts):
+        if self._evidence.receive_efforts(efforts):
             self.decide(self._evidence.speeds)
 
     def _count_waiting(self, efforts: Mapping[int, Effort]) -> None:
@@ -373,7 +373,7 @@ class Balancer:
 
     @property
     def _why_not_this_loop(self) -> str:
-        return self.hindrance or f"the loop does not ask whether it should train: {ASK}"
+        return self.skip_obstacle or f"the loop does not ask whether it should train: {ASK}"
 
     def _follow_the_rules(self) -> None:
         if self.rules.setting != "auto":
@@ -384,7 +384,7 @@ class Balancer:
 
     # --- records and checkpoints -------------------------------------------------------------------------------------
 
-    def facts(self) -> dict[str, Any]:
+    def summary_entries(self) -> dict[str, Any]:
         """Returns the entries of the run's summary on speeds, pace and shares. Entries without data are left out."""
         table = self.table
         entries: dict[str, Any] = {}

@@ -11,7 +11,7 @@ from disttrain.worlds.world import World
 FEW_EPOCHS, FAR_MORE_EPOCHS = 3, 5
 
 
-class Messages:
+class BalanceReporter:
     """Reports the balancer's decisions by ``say``. The leading worker reports every change, and any other worker only its own."""
 
     def __init__(self, world: World, say: Callable[[str], None]) -> None:

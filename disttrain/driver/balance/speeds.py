@@ -71,7 +71,7 @@ class Streak(NamedTuple):
         return self.windows >= rule.windows and self.busy - self.longest >= 1e6 * rule.seconds
 
 
-class Evidence:
+class SpeedEvidence:
     """Collects the workers' timings, and decides on their speeds. The verdict depends only on the efforts that it was given."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class Evidence:
         """Whether some worker has reported that its batch size is fixed."""
         return ONE_SIZE in self._most.values()
 
-    def hear(self, efforts: Mapping[int, Effort]) -> bool:
+    def receive_efforts(self, efforts: Mapping[int, Effort]) -> bool:
         """Takes one window's efforts of all workers that are present. Returns whether :attr:`speeds` has changed."""
         has_changed = bool(self._adopted) and sorted(efforts) != self._present
         self._present = sorted(efforts)

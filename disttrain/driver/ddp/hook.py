@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from disttrain.core.parameters import Unit
-from disttrain.driver.model_state.weights import Others
+from disttrain.driver.model_state.weights import ExtraParameters
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import DDPCast
 from disttrain.strategies.roles import rounds_of
@@ -58,7 +58,7 @@ class GradientHook:
         self.lay_out(parameters)
         self._optimizer: Optimizer | None = None
         self._known: list[Tensor] = []  # the parameters that DDP reduces or was told to ignore
-        self._others: Others | None = None
+        self._others: ExtraParameters | None = None
         self._last_called: float | None = None  # None while backward has buckets to fill
         self._idle_since: torch.cuda.Event | None = None  # the same point on a GPU, whose time the host does not see
         self._exposed = 0.0
@@ -98,7 +98,7 @@ class GradientHook:
         if self._optimizer is not None and self._others is None:
             self._known += bucket.parameters()
             if bucket.is_last():
-                self._others = Others(self._optimizer, self._known)
+                self._others = ExtraParameters(self._optimizer, self._known)
         if self._others is not None and bucket.is_last() and (others := [p for p in self._others.trained() if p.requires_grad]):
             if torch._C._current_graph_task_id() < 0:  # outside backward: a worker in join() answers with zeros
                 self._reduce_others(others, has_data=False)

@@ -18,7 +18,7 @@ from disttrain.driver.ddp.hook import GradientHook
 from disttrain.driver.model_state.buffer_broadcast import BufferBroadcast, BufferWatch
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 
 CALL_THE_MODULE = (
     "torch's DDP has averaged this step's gradients, which the strategy does not exchange: call model(...) and not "
@@ -52,7 +52,7 @@ class DDPSwitches:
         undo.callback(setattr, ddp, "broadcast_buffers", False)
         undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
 
-    def listen(self) -> None:
+    def update_ddp_sync(self) -> None:
         """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
         self._ddp.require_backward_grad_sync = self._strategy.gradients_due
         if not self._strategy.gradients_due:
@@ -96,7 +96,7 @@ def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> Non
     if strategy.reduces_gradients:
         raise ValueError(f"the model's DDP has the communication hook {name}, and torch allows only one: remove it. "
                          '"ddp_cast" sends 16 bits, and "compressed" has PowerSGD and other compressors')  # fmt: skip
-    if speaks(strategy.world):
+    if logs_for_host(strategy.world):
         logger.warning(f"the workers exchange no gradients, so DDP's communication hook {name} is never called: remove it")
 
 

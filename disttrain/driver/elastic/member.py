@@ -54,7 +54,8 @@ class ElasticMember(Participant):
     Threads, between which this class has no lock:
 
     - The lane's jobs call :meth:`note_record` and :meth:`take_back`.
-    - :meth:`listen` starts a thread that polls for a stop request. That thread sets ``status.wish``, or calls :meth:`leave`.
+    - :meth:`watch_stop_requests` starts a thread that polls for a stop request. That thread sets ``status.wish``, or calls
+    :meth:`leave`.
     - The loop's thread calls everything else, and :meth:`leave` too.
     """
 
@@ -64,7 +65,7 @@ class ElasticMember(Participant):
         self.status = attached.status
         self.recovery = recovery
         self.lineage = attached.lineage = Lineage(self.log)
-        self.figures: dict[int, Validation] = {}  # each site's latest validation
+        self.site_validations: dict[int, Validation] = {}  # each site's latest validation
         self._strategy = attached.strategy
         self._bill = BucketBill(attached.strategy, world)
         self._rounds_file: RoundsFile | None = None
@@ -119,7 +120,7 @@ class ElasticMember(Participant):
             self._rounds_file.note(record, self.log.run_state.site_slots)
         for each in record.contributions:
             if each.progress.validation is not None and each.progress.validation.samples:
-                self.figures[self.world.site_of(each.worker)] = each.progress.validation
+                self.site_validations[self.world.site_of(each.worker)] = each.progress.validation
         if epochs := [each.progress.epochs for each in record.contributions if each.progress.epochs]:
             self.attached.balancer.compare_epochs(min(epochs))
 
@@ -258,7 +259,7 @@ class ElasticMember(Participant):
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def listen(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
+    def watch_stop_requests(self, is_asked: Callable[[], bool], stops_all: bool) -> None:
         """Starts a thread that polls ``is_asked`` for a stop request, so that a request also ends this worker's waiting.
 
         With ``stops_all``, a request stops the whole run. Otherwise this worker leaves, and the others go on.
@@ -295,7 +296,7 @@ class ElasticMember(Participant):
         """Whether this site's buffers may become the run's."""
         return not self.recovery.count and self._strategy.context.soundness.refusal is None
 
-    def facts(self, completed: bool) -> dict[str, Any]:
+    def summary_entries(self, completed: bool) -> dict[str, Any]:
         """Returns the summary's entries on the sites, and on why this site has ended apart from the others, if it has."""
         run_state, site_slots = self.log.run_state, self.world.site_slots
         lost = {site: f"on {site_slots[site].host}, {reason}" for site, reason in self.world.lost.items()}
@@ -310,7 +311,7 @@ class ElasticMember(Participant):
             **({"discarded_steps": steps} if (steps := self.log.last.discarded.steps) else {}),
         }
 
-    def say_goodbye(self, is_done: bool) -> None:
+    def leave_after_last_step(self, is_done: bool) -> None:
         """Leaves after the last step. Unless that was the end for all, the others go on."""
         if is_done and not self.log.is_cut_off:
             self.leave("done")

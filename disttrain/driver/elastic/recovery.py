@@ -36,8 +36,8 @@ class Recovery:
             return strategy.x
 
         attached.take(go_back)
-        if not attached.steps_with_the_mean:  # otherwise the optimizer is the common one, and has seen nothing unsound
-            attached.forget_the_optimizers_state()
+        if not attached.averages_gradients_in_step:  # otherwise the optimizer is the common one, and has seen nothing unsound
+            attached.reset_optimizer_state()
         strategy.context.soundness.refusal = None  # this also drops the refusals of deltas that were in flight
         strategy.context.soundness.forget_steps()
         step = attached.counts.steps
@@ -50,7 +50,9 @@ class Recovery:
     def _report(self, refusal: Refusal, step: int) -> None:
         what = f"the update of {self._attached.strategy.world.own_label} is {refusal.reason}"
         if self._in_a_row <= MOST_RECOVERIES:
-            then = "The site goes back to the run's model, with a fresh optimizer. " * (not self._attached.steps_with_the_mean)
+            then = "The site goes back to the run's model, with a fresh optimizer. " * (
+                not self._attached.averages_gradients_in_step
+            )
             logger.warning(f"step {step}: {what}, and is left out. {then}{self._likely_cause(refusal)}")
         else:
             whole = "the run has diverged, for no site sends a sound update: " if refusal.is_of_all else ""

@@ -23,7 +23,7 @@ def advance(scheduler: Any, steps: int) -> None:
                 scheduler.step()
 
 
-class KeptSchedulers:
+class SchedulerCatchUp:
     """Advances the schedulers among the objects of ``Run.keep()`` over missed steps.
 
     A script does not say how often it steps a scheduler. The rate counts as known once two steps in a row have advanced it

@@ -56,7 +56,7 @@ class PiggybackedStatus(StatusExchange):
         self._has_reported = False
         self._is_late = self._loop_ends_steps = True
 
-    def keep_records(self, log_every: int, last_step: int, step: int) -> None:
+    def start_logging(self, log_every: int, last_step: int, step: int) -> None:
         self.forget()  # a checkpoint's losses belong to no round of this start
 
     def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
@@ -88,7 +88,7 @@ class PiggybackedStatus(StatusExchange):
     def receive_due_rounds(self) -> None:
         """Gives the balancer the efforts that are due at this tick. All processes of a sharded worker must call it."""
         for efforts in self._site.from_leader(self._due_efforts):
-            self._balancer.hear({worker: Effort(*each) for worker, each in efforts.items()})
+            self._balancer.receive_efforts({worker: Effort(*each) for worker, each in efforts.items()})
 
     def _due_efforts(self) -> list[dict[int, Effort]]:
         tick, due = self._balancer.tick, []

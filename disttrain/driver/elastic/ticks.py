@@ -23,7 +23,7 @@ from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.hub.waits import Cause
 from disttrain.recording.timeline import TimelineFile
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import TrainsOn, rounds_of
+from disttrain.strategies.roles import ToleratesLateRounds, rounds_of
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.round_lane import RoundJob
 from disttrain.worlds.world import CPU, World
@@ -52,7 +52,7 @@ class Ticks:
     """
 
     def __init__(self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World) -> None:
-        assert isinstance(strategy, TrainsOn)
+        assert isinstance(strategy, ToleratesLateRounds)
         assert strategy.backlog is not None
         self._strategy, self._backlog, self._balancer, self._status = strategy, strategy.backlog, balancer, status
         self._from_leader, self._is_leader, self._traffic = world.site.from_leader, world.site.is_leader, world.traffic

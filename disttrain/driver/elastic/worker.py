@@ -24,10 +24,10 @@ from disttrain.driver.elastic.recovery import Recovery
 from disttrain.driver.elastic.status import PiggybackedStatus
 from disttrain.driver.elastic.ticks import Ticks
 from disttrain.strategies.base import Strategy, StrategyConfig
-from disttrain.strategies.needs import ONLY_MEANS, Facility, Need, refuse_unmet
-from disttrain.strategies.roles import TrainsOn, trains_on
+from disttrain.strategies.needs import ONLY_MEANS, Capability, Need, refuse_unmet
+from disttrain.strategies.roles import ToleratesLateRounds, trains_on
 from disttrain.strategies.rounds import InRounds
-from disttrain.worlds.by_value import has_the_first_ones_base
+from disttrain.worlds.by_value import has_same_frozen_weights
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.packing import pack
 from disttrain.worlds.process.differences import refuse_differences
@@ -126,7 +126,7 @@ class ElasticWorker:
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in layout.units).encode()).hexdigest()
         frozen = sha256_of_values(self.attached.frozen())
         first = world.exchange_metadata({"frozen": frozen})[0]["frozen"]
-        frozen = first if has_the_first_ones_base(self.attached.frozen(), world) else frozen
+        frozen = first if has_same_frozen_weights(self.attached.frozen(), world) else frozen
         return {
             "the trained parameters": f"{len(layout.units)} with {layout.numel:,} entries, hash {shapes[:8]}",
             "the frozen weights": f"hash {frozen[:16]}",
@@ -172,7 +172,7 @@ class ElasticWorker:
     @property
     def _has_the_optimizer(self) -> bool:
         """Whether a snapshot has the optimizer's state, because all workers make the same steps with it."""
-        return self.attached.steps_with_the_mean
+        return self.attached.averages_gradients_in_step
 
     def _states(self) -> dict[str, Tensor]:
         """Returns the strategy's live tensors that a newcomer needs. Without an anchor, it copies this worker's model."""
@@ -239,7 +239,7 @@ class ElasticWorker:
             attached.overwrite(live, large["state"])
             for name, buffer in buffers.items():
                 buffer.copy_(received["buffers"][name])
-            if not (received["may_keep"] and isinstance(self._strategy, TrainsOn) and self._strategy.rejoin()):
+            if not (received["may_keep"] and isinstance(self._strategy, ToleratesLateRounds) and self._strategy.rejoin()):
                 self._strategy.join()
                 if received["counts"]["steps"]:  # before the first step, all optimizers are fresh
                     attached.fresh_steps = 0
@@ -254,7 +254,7 @@ class ElasticWorker:
 
     def _go_on_from(self, received: dict[str, Any], step: int) -> None:
         """Restores the counters, the balancer and the loop's extras from a snapshot that this worker has loaded at ``step``."""
-        backlog = self._strategy.backlog if isinstance(self._strategy, TrainsOn) else None
+        backlog = self._strategy.backlog if isinstance(self._strategy, ToleratesLateRounds) else None
         if not (is_ahead := backlog is not None and step > received["counts"]["steps"]):
             self.attached.counts.restore(received["counts"])
         if backlog is not None:
@@ -269,6 +269,6 @@ class ElasticWorker:
 def _refuse_what_needs_more_than_means(strategy: Strategy) -> None:
     needs = list(strategy.config.needs()) if isinstance(strategy.config, StrategyConfig) else []
     if not (strategy.one_result or strategy.replicated):
-        needs.append(Need(Facility.OTHERS_UPDATES, "this strategy", "without a common model, a newcomer copies a site's own"))
+        needs.append(Need(Capability.OTHERS_UPDATES, "this strategy", "without a common model, a newcomer copies a site's own"))
     with users_mistakes("strategy: "):
         refuse_unmet(needs, ONLY_MEANS)

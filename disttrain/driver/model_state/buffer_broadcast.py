@@ -82,7 +82,7 @@ class BufferWatch:
         self._versions = {name: _version(each) for name, each in present.items()}
         self._samples = {name: _sample(each).clone() for name, each in present.items() if each is not None}
 
-    def look(self) -> bool:
+    def find_changes(self) -> bool:
         """Checks the buffers, and returns whether further ones have changed. It waits for a GPU once."""
         present = {name: each for name, each in self.buffers().items() if name not in self.changed}
         found = {name for name, each in present.items() if kind_of(each) != self._kinds[name]}
@@ -95,9 +95,9 @@ class BufferWatch:
         self.changed |= found
         return bool(found)
 
-    def tell_of_own_values(self, step: int) -> None:
+    def warn_of_unshared_changes(self, step: int) -> None:
         """Warns once if training changes a buffer, in a run that does not broadcast buffers. Caches that grow do not count."""
-        if self._has_warned or not self._kinds or not is_rarely_due(step) or not self.look():
+        if self._has_warned or not self._kinds or not is_rarely_due(step) or not self.find_changes():
             return
         present = self.buffers()
         if names := sorted(name for name in self.changed if self._kinds[name] in (kind_of(present[name]), kind_of(None))):
@@ -145,7 +145,7 @@ class BufferBroadcast:
 
         Buffers whose shapes or dtypes differ between workers are left out.
         """
-        self._watch.look()
+        self._watch.find_changes()
         present = {name: kind_of(each) for name, each in self._watch.buffers().items()}
         has_news = self._kinds != {name: present[name] for name in self._watch.changed}
         if not self._world.gather(torch.tensor([[has_news]], dtype=torch.uint8, device="cpu")).any():

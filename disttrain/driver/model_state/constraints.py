@@ -55,7 +55,7 @@ class Constraints:
         if self._steps_left.shape != now.shape:  # at first, and when the vector was laid out anew
             self._steps_left = torch.zeros_like(now)
         if before.shape == now.shape:
-            self._steps_left.sub_(1).masked_fill_(now != before, memory_of(self._strategy))
+            self._steps_left.sub_(1).masked_fill_(now != before, write_lifetime_steps(self._strategy))
 
     def finish(self) -> Tensor:
         """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
@@ -75,7 +75,7 @@ class Constraints:
         return result
 
 
-def memory_of(strategy: Strategy) -> int:
+def write_lifetime_steps(strategy: Strategy) -> int:
     """Returns the steps for which a write counts."""
     return max(LEAST_STEPS, ROUNDS * strategy.period)
 

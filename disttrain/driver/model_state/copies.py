@@ -20,7 +20,7 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, Unit, sha256_of
 from disttrain.driver.model_state.buffers import merge_buffers
 from disttrain.optim import MatrixOptimizer
-from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.same_start import logs_for_host, make_equal
 from disttrain.worlds.world import World
 
 OF_GRADIENTS = ("moment", "exp_avg", "grad", "step")
@@ -145,7 +145,7 @@ def differing_average(module: nn.Module, world: World) -> nn.Module | None:
     differing = [hashes - common for hashes in (*everybodys, set(mine))]  # an elastic run may have left this worker out
     if all(len(hashes) == 1 for hashes in differing):
         return mine[differing[-1].pop()]
-    if all(differing) and speaks(world):
+    if all(differing) and logs_for_host(world):
         logger.warning("there are several averages of the weights, and each is one worker's own: call merge_average() with each")
     return None
 

@@ -16,7 +16,7 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, checksum
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.model_state.state_dicts import StateDicts
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import MixingRound, World
 
 SAMPLED = 16
@@ -151,7 +151,7 @@ def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
         return x
     if not loaders:
         return None
-    if len(loaders) < world.size and speaks(world):
+    if len(loaders) < world.size and logs_for_host(world):
         logger.warning(f"worker {loaders[0]} has loaded or overwritten its weights after the last step, but not all have. "
                        "Such weights are the result, and not the merged ones; to keep those, call finish() first")  # fmt: skip
     if len({sums[rank] for rank in loaders}) > 1:

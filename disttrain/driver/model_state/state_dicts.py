@@ -155,7 +155,7 @@ class StateDicts:
         if self._is_for_a_file:
             return parameter.detach().to(CPU, copy=True)
         if self._is_temporary:
-            if self._vector.is_home(parameter):
+            if self._vector.is_in_vector(parameter):
                 parameter.data = parameter.data.clone()
             return parameter.detach()
         tensor = parameter.data  # it has a version counter of its own, which no optimizer moves

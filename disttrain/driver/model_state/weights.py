@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, checksum
-from disttrain.driver.model_state.constraints import Constraints, block_sums, memory_of
+from disttrain.driver.model_state.constraints import Constraints, block_sums, write_lifetime_steps
 from disttrain.driver.model_state.copies import OptimizerCopies, differing_average, merge_average, merge_common
 from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_places, written_result
 from disttrain.driver.model_state.state_dicts import keep_writes
@@ -28,7 +28,7 @@ from disttrain.driver.optimizers.several import members_of
 from disttrain.driver.roll_call import RollCall
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import ForwardOnly, rounds_of
-from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.same_start import logs_for_host, make_equal
 from disttrain.worlds.world import CPU, World
 
 
@@ -46,7 +46,7 @@ def is_trained(parameter: Tensor) -> bool:
     return parameter.requires_grad or parameter.grad is not None
 
 
-class Others:
+class ExtraParameters:
     """Finds the parameters of an optimizer that are not among the ``known`` ones. The check is cheap enough for every step."""
 
     def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
@@ -160,7 +160,9 @@ class TrainedWeights:
         self._first_fingerprint = self._fingerprint() if self._is_at_the_start else None
         optimizers = [member for each in self._optimizers for member in members_of(each)]
         self._copies = OptimizerCopies([] if self._strategy.replicated else optimizers, vector)
-        self._others = Others(self._optimizers[0], [*vector.parameters.values(), *self.ignored]) if self._optimizers else None
+        self._others = (
+            ExtraParameters(self._optimizers[0], [*vector.parameters.values(), *self.ignored]) if self._optimizers else None
+        )
 
     # --- a step --------------------------------------------------------------------------------------------------------------
 
@@ -174,7 +176,7 @@ class TrainedWeights:
         due = self._roll is not None and (self._strategy.exchange_due or self._also_exchanges(step))
         with self.vector.live(), self._copies.following():
             self._constraints.before_step()
-            self._overwrites.before_step(memory_of(self._strategy))
+            self._overwrites.before_step(write_lifetime_steps(self._strategy))
             if self._roll is not None and due and self._roll.go_on(step):
                 self._average_loaded_weights()
             return self._strategy.before_step()
@@ -277,7 +279,7 @@ class TrainedWeights:
 
     def _average_loaded_weights(self) -> None:
         """Gives workers that have loaded different weights one common model again. Each keeps what it has learned since."""
-        if speaks(self._world):
+        if logs_for_host(self._world):
             logger.warning("the workers have not all loaded the same weights in the same step: they go on from the mean")
         own = self._strategy.evaluation().to(self.vector.x.device)
         common = own.clone()
@@ -302,7 +304,7 @@ class TrainedWeights:
         if self._strategy.lockstep:
             make_equal({name: parameter.detach() for name, parameter in new.items()}, self._world, what="new parameters")
         self._lay_out(new.keys())
-        if step and speaks(self._world):
+        if step and logs_for_host(self._world):
             numel = sum(parameter.numel() for parameter in new.values())
             logger.info(
                 "from step %d on, %s more weights are trained and exchanged, first %s", step, f"{numel:,}", next(iter(new))
@@ -388,7 +390,7 @@ class TrainedWeights:
             state["groups"] = [[names[id(p)] for p in group["params"]] for group in groups]
         return state
 
-    def make_room(self, saved: dict[str, Any]) -> bool:
+    def prepare_restore(self, saved: dict[str, Any]) -> bool:
         """Adds the groups and parameters of a saved :meth:`state`. Returns whether the vector is a new one."""
         if "trained" not in saved:
             return False

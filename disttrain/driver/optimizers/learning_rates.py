@@ -20,7 +20,7 @@ SCHEDULED = ("lr", "betas", "momentum")
 """The keys of a parameter group that a scheduler may set."""
 
 
-class Rates:
+class LearningRates:
     """The learning rates of one optimizer. ``multiplier`` gives the share of the peak at update 0, 1, …; None is no schedule."""
 
     def __init__(self, optimizer: Optimizer, multiplier: Callable[[int], float] | None) -> None:

@@ -19,7 +19,7 @@ from disttrain.core.wrapping import replaced, wrapped
 from disttrain.strategies.base import Strategy
 
 
-class Scaling:
+class LossScaling:
     """Tracks the factor in one worker's gradients. Closing ``undo`` removes the wrapper around the scaler's ``step``.
 
     The loop's thread calls all methods. DDP's communication hook also calls :meth:`own_factor`, during backward.

@@ -14,7 +14,7 @@ from disttrain.driver.model_state.copies import states_of
 from disttrain.optim import MatrixOptimizer
 
 
-class Forgetting:
+class OptimizerReset:
     """Resets ``optimizers``: the optimizer that steps, and then its wrappers. Build it before their first step."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:

@@ -12,7 +12,7 @@ from disttrain.core.log import logger
 from disttrain.driver.collectives import counting
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 
 COUNTED_OR_SILENT = ("torch.optim.", "disttrain.")
 """The packages whose optimizers send nothing, or count it themselves."""
@@ -44,7 +44,7 @@ class OptimizerTraffic:
         before, self._has_counted = number(), False
         with counting(world.traffic, self._on_collective):
             yield
-        if number() != before and not (self._has_counted or self._has_missed) and speaks(world):
+        if number() != before and not (self._has_counted or self._has_missed) and logs_for_host(world):
             self._has_missed = True
             logger.warning(f"{type(self._foreign[0]).__name__} sends in its step, and these bytes cannot be counted. Only "
                            "calls that are written as torch.distributed.all_reduce(...) and the like can")  # fmt: skip
@@ -52,7 +52,7 @@ class OptimizerTraffic:
     def _on_collective(self) -> None:
         strategy = self._strategy
         self._has_counted = True
-        if not (self._has_warned or strategy.averages_gradients or strategy.replicated) and speaks(strategy.world):
+        if not (self._has_warned or strategy.averages_gradients or strategy.replicated) and logs_for_host(strategy.world):
             self._has_warned = True
             logger.warning(f"{type(self._foreign[0]).__name__} exchanges tensors in its step, so the workers wait for each other "
                            "there, although this strategy lets them train apart. Its bytes are counted. Take its version for a "

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import Unit, as_shard, is_sharded, sha256_of, shard_of
-from disttrain.driver.model_state.constraints import means_of, memory_of, written_by_anybody
+from disttrain.driver.model_state.constraints import means_of, write_lifetime_steps, written_by_anybody
 from disttrain.driver.model_state.copies import averages_of, merge_common
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE
-from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.base import ShardedBase
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.state import DividedState
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
@@ -34,7 +34,7 @@ from disttrain.worlds.site_world import SiteWorld
 from disttrain.worlds.world import Lane, World
 
 
-class ShardedSite(Sharded):
+class ShardedSite(ShardedBase):
     """Begins a ``strategy`` on this process's ``part`` of a module, and runs it in each step.
 
     Most methods run collectives inside the site. So all of its processes must make the same calls, from the loop's thread.
@@ -61,7 +61,7 @@ class ShardedSite(Sharded):
 
     def _prepare_step(self) -> None:
         was_loaded = self._writes.was_loaded
-        self._writes.before_step(memory_of(self.strategy))
+        self._writes.before_step(write_lifetime_steps(self.strategy))
         if was_loaded and (self.counts.steps or self.world.is_newcomer) and not self.has_all_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
         self._refuse_unlike_starts()

@@ -21,7 +21,7 @@ SECONDS_TO_END = 10.0
 """The timeout for the last messages between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
 
-class Sharded(Attachment):
+class ShardedBase(Attachment):
     """Hooks into the steps of a ``model`` that is sharded over the processes of a site. FSDP averages their gradients itself.
 
     All processes must make the same calls, from the loop's thread. Followers log only errors, because they would repeat the
@@ -38,7 +38,7 @@ class Sharded(Attachment):
             self._ends.callback(logger.removeFilter, _is_an_error)
 
     @classmethod
-    def alone(cls, module: nn.Module, strategy: Strategy, world: SiteWorld) -> "Sharded":
+    def alone(cls, module: nn.Module, strategy: Strategy, world: SiteWorld) -> "ShardedBase":
         """Begins a strategy that has nothing to exchange, and so needs no vector."""
         model = ShardedModel(module, world.site)
         strategy.begin(model.like.view(1, 0), lay_out(list(model.trained.items())), world)

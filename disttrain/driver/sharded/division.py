@@ -10,7 +10,7 @@ from math import prod
 from typing import NamedTuple
 
 from disttrain.core.parameters import Fragment, Layout, Unit
-from disttrain.optim.matrices import deal
+from disttrain.optim.matrices import assign_owners
 from disttrain.worlds.model_part import FILLER
 
 
@@ -40,7 +40,7 @@ class Division:
         self._offsets = {unit.name: unit.offset for unit in layout.units}
         loads = [0.0] * size
         for fragment in whole:
-            shard_owners = deal({unit: unit.numel for unit in fragment.units}, size, loads)
+            shard_owners = assign_owners({unit: unit.numel for unit in fragment.units}, size, loads)
             for rank in range(size):
                 self._add(fragment, rank, [unit for unit in fragment.units if shard_owners[unit] == rank])
         self.pieces.sort(key=lambda piece: (piece.fragment, piece.in_model.offset))

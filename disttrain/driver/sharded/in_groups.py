@@ -20,7 +20,7 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
 from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.model_state.constraints import memory_of
+from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
@@ -29,9 +29,9 @@ from disttrain.strategies.groups import Average, Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.roles import rounds_of
-from disttrain.worlds.around import WorldAround
+from disttrain.worlds.around import WorldWrapper
 from disttrain.worlds.model_part import ModelPart
-from disttrain.worlds.same_start import speaks, start_alike
+from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import World
@@ -128,7 +128,7 @@ class ShardedAttachment(Attachment):
         return nullcontext() if is_loaded else super().exported()
 
     def _open_step(self) -> bool:
-        self._writes.before_step(memory_of(self.strategy))
+        self._writes.before_step(write_lifetime_steps(self.strategy))
         if self._has_a_script and self.counts.steps == 1 and not self._groups_are_alike():
             raise UserError("the groups have different weights before the first step, and strategy.inner=fsdp sends no whole "
                             "models: load the same on all workers, or load them before prepare()")  # fmt: skip
@@ -144,7 +144,7 @@ class ShardedAttachment(Attachment):
         was_written = self._has_a_script and bool(world.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
         if are_the_result := was_written and self._groups_are_alike():
             self._writes.set_aside()
-        elif was_written and speaks(world):
+        elif was_written and logs_for_host(world):
             logger.warning(NOT_ALIKE)
         self.take(result)
         self._writes.take_back(are_the_result)
@@ -194,14 +194,14 @@ def attach_sharded(
     optimizer must be built after this call, because it replaces the module's parameters.
     """
     check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad])
-    start_alike(module, world)
+    sync_initial_state(module, world)
     strategy.groups = _GroupsOfRows(world, rounds_of(strategy).group_size)
     lane = strategy.groups.own_steps
     assert isinstance(lane, TorchWorld)
     whole = _shell_of(module)
     shard(module, lane, rounded)
     rows = [(name, shard_of(p)) for name, p in module.named_parameters() if p.requires_grad]
-    layout, of_rows = lay_out(rows), WorldAround(world)
+    layout, of_rows = lay_out(rows), WorldWrapper(world)
     x, of_rows.part = rows[0][1].new_zeros(1, layout.d), _OwnRows(lane)
     for (_, view), (_, values) in zip(layout.named(x[0]), rows, strict=True):
         view.copy_(values)

@@ -11,8 +11,8 @@ from disttrain.core.parameters import check_alike, gathered, is_sharded, reshard
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.division import Piece
 from disttrain.driver.sharded.unused import reduce_unused_parameters
-from disttrain.worlds.same_start import start_alike
-from disttrain.worlds.shards import Cut, Holders
+from disttrain.worlds.same_start import sync_initial_state
+from disttrain.worlds.shards import Cut, ShardHolders
 from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.torch_world import TorchWorld
 
@@ -44,7 +44,7 @@ class ShardedModel:
         reduce_unused_parameters(module)
         free_autocast_copies(module)
         first = next(iter(self.trained.values()))
-        self.holders, self.like = Holders(first.device_mesh, 0), shard_of(first).new_empty(0)
+        self.holders, self.like = ShardHolders(first.device_mesh, 0), shard_of(first).new_empty(0)
         self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
 
     def reshard(self) -> None:
@@ -114,7 +114,7 @@ def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
     """Gives all processes of a worker the leader's buffers and unsharded parameters."""
     reshard(module)
     named = [*module.named_parameters(), *module.named_buffers()]
-    start_alike(module, TorchWorld(site.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
+    sync_initial_state(module, TorchWorld(site.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
 
 
 def _check(name: str, parameter: Any, ranks: list[int]) -> None:

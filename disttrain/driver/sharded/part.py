@@ -83,7 +83,7 @@ class ShardedPart(ModelPart):
         squares = self.site.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
         return math.sqrt(squares), self.division.whole[number].layout.d
 
-    def at_their_momenta(
+    def to_momentum_owners(
         self, deltas: Deltas, fragment: Fragment, owners: Mapping[Tensor, Sequence[int]], names: Mapping[Tensor, str]
     ) -> Deltas:
         """Sends each parameter's own and mean delta from its shard owner to the ``owners`` of its inner momentum."""

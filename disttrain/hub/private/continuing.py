@@ -10,7 +10,7 @@ from functools import partial
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
-from disttrain.hub.private.owner import BRIEF, ListKeeper, open_as_owner
+from disttrain.hub.private.owner import BRIEF, MemberListEditor, open_as_owner
 from disttrain.hub.private.owners_copy import OwnersCopy
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol.connection import Connection, as_user_errors
@@ -58,7 +58,7 @@ def continue_scripts(line: OwnerLine, address: HubAddress) -> OwnerLine:
 
 def _refuse_if_in_use(store: PrivateStore) -> None:
     connection = Connection(store, BRIEF)
-    connection.repeat(ListKeeper(store).change)  # the log may have authors that the hub's list lacks
+    connection.repeat(MemberListEditor(store).change)  # the log may have authors that the hub's list lacks
     if (data := connection.get(name_of_spec(connection.first_free("attempt/", 0)))) is None:
         return
     if RunSpec.decode(data).config:
@@ -91,7 +91,7 @@ def begin_a_new_log(line: OwnerLine, address: HubAddress, spec: RunSpec | None) 
     """Registers the run and its members on the hub, and ends the log there. The next has ``spec``, or its first site's spec."""
     with as_user_errors(), HubStore(line.place, line.secret) as hub:
         store = PrivateStore(hub, line, line.secret)
-        connection, editor = Connection(store, BRIEF), ListKeeper(store)
+        connection, editor = Connection(store, BRIEF), MemberListEditor(store)
         connection.repeat(partial(hub.register, address.secret, is_private=True))
         if connection.last("attempt/") is None:
             raise UserError(f"the hub at {line.place} is too old to continue a run: upgrade disttrain there, and start it again")

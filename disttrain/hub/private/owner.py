@@ -38,7 +38,7 @@ def new_run(address: HubAddress, least: int) -> OwnerLine:
     with as_user_errors(), HubStore(line.place, line.secret) as hub:
         hub.register(address.secret, is_private=True)
         store = PrivateStore(hub, line, line.secret)
-        ListKeeper(store, least).change()
+        MemberListEditor(store, least).change()
         store.create("terms", RunTerms(least=least).encode())
     return line
 
@@ -60,7 +60,7 @@ def invite(line: OwnerLine, name: str) -> SiteLine:
         return members.with_site(len(members.sites) + 1, invited)
 
     with as_user_errors(), open_as_owner(line) as store:
-        Connection(store, BRIEF).repeat(partial(ListKeeper(store).change, add))
+        Connection(store, BRIEF).repeat(partial(MemberListEditor(store).change, add))
     return SiteLine(secret, line.place, line.run, line.owners_key)
 
 
@@ -77,7 +77,7 @@ def revoke(line: OwnerLine, name: str) -> None:
 
     with as_user_errors(), open_as_owner(line) as store:
         connection = Connection(store, BRIEF)
-        connection.repeat(partial(ListKeeper(store).change, remove))
+        connection.repeat(partial(MemberListEditor(store).change, remove))
         if connection.get(name_of_spec(connection.first_free("attempt/", 0))) is not None:
             run_state = RunState.open(store, BRIEF, only_reads=True)
             try:
@@ -93,10 +93,10 @@ def declare_over(line: OwnerLine) -> None:
     with open_as_owner(line) as store, suppress(Cancelled):
         connection = Connection(store, BRIEF)
         connection.speaks = False
-        connection.repeat(partial(ListKeeper(store).change, lambda members: members.model_copy(update={"is_over": True})))
+        connection.repeat(partial(MemberListEditor(store).change, lambda members: members.model_copy(update={"is_over": True})))
 
 
-class ListKeeper:
+class MemberListEditor:
     """Changes the list of members, both at the hub and in the owner's copy. ``least`` is the run's ``--min-workers``."""
 
     def __init__(self, store: PrivateStore, least: int | None = None) -> None:
@@ -135,7 +135,7 @@ def admitting(store: Store) -> Iterator[None]:
     assert isinstance(store, PrivateStore)
     connection = Connection(store.hub, Timeouts(unreachable=math.inf))
     connection.speaks = False
-    editor = ListKeeper(store)
+    editor = MemberListEditor(store)
     with as_user_errors():
         Connection(store, BRIEF).repeat(editor.change)  # before anything is sealed for a site that was revoked
     connection.spawn(_follow_invitations, store, editor, connection)
@@ -145,7 +145,7 @@ def admitting(store: Store) -> Iterator[None]:
         connection.give_up("the owner's process has ended")
 
 
-def _follow_invitations(store: PrivateStore, editor: ListKeeper, connection: Connection) -> None:
+def _follow_invitations(store: PrivateStore, editor: MemberListEditor, connection: Connection) -> None:
     awaited: set[int] = set()
     while True:
         seen = connection.repeat(editor.change)
@@ -156,7 +156,7 @@ def _follow_invitations(store: PrivateStore, editor: ListKeeper, connection: Con
         connection.await_object(f"members/{seen.number + 1}")
 
 
-def _admit(store: PrivateStore, editor: ListKeeper, connection: Connection, number: int, name: str) -> None:
+def _admit(store: PrivateStore, editor: MemberListEditor, connection: Connection, number: int, name: str) -> None:
     claim = connection.await_object(f"claim/{number}", unless=lambda: number in store.roster.known.members.revoked)
     try:
         connection.repeat(partial(editor.change, partial(with_claim, store.line.run, number, claim)))

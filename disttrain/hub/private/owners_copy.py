@@ -19,7 +19,7 @@ from disttrain.hub.store.base import Refused
 from disttrain.hub.store.members import MemberList, SiteMember
 
 
-class Kept(NamedTuple):
+class KeptMembers(NamedTuple):
     """The content of the copy: the list of members, and the run's ``--min-workers``."""
 
     members: MemberList
@@ -31,10 +31,10 @@ class OwnersCopy:
         self.path = Path(FOLDER, "members", f"{run}.json").absolute()
         self._has_warned = False
 
-    def read(self) -> Kept | None:
+    def read(self) -> KeptMembers | None:
         try:
             stored = OWNERS_COPY.upgraded(dict(json.loads(self.path.read_bytes())), self.path)
-            return Kept(MemberList.decode(json.dumps(stored["members"]).encode()), max(1, int(stored["least"])))
+            return KeptMembers(MemberList.decode(json.dumps(stored["members"]).encode()), max(1, int(stored["least"])))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except NewerRelease:
@@ -55,7 +55,7 @@ class OwnersCopy:
                 stack.callback(os.close, descriptor)
                 fcntl.flock(descriptor, fcntl.LOCK_EX)  # `invite` and the owner's running process both write
                 before = self.read()
-                if (now := Kept(members if before is None else joined(members, before.members), least)) != before:
+                if (now := KeptMembers(members if before is None else joined(members, before.members), least)) != before:
                     (self.path.parents[1] / ".gitignore").write_text("*\n")
                     stored = {"members": json.loads(now.members.encode()), "least": least}
                     write_atomically(self.path, json.dumps(stored | OWNERS_COPY.stamp))

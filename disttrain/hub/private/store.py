@@ -14,7 +14,7 @@ from disttrain.hub.private.vetting import VOID, Author, WorkerAuthors, is_head_o
 from disttrain.hub.protocol.messages import RunSpec, RunTerms, Summary
 from disttrain.hub.store.access import HEADER_BYTES, OF_A_WORKER, OF_ANY_MEMBER, ObjectHeader, access_to, is_from_a_site
 from disttrain.hub.store.base import Damaged, Gone, KeyChanged, Refused, Store, Unreachable, check_name
-from disttrain.hub.store.hub_requests import Room
+from disttrain.hub.store.hub_requests import DiskSpace
 from disttrain.hub.store.join_lines import OwnerLine, SiteLine
 from disttrain.hub.store.members import OWNER
 from disttrain.hub.store.secret import Secret
@@ -245,7 +245,7 @@ class PrivateStore(Store):
     def forget(self, name: str) -> None:
         self.hub.forget(name)
 
-    def room(self) -> Room | None:
+    def room(self) -> DiskSpace | None:
         return self.hub.room()
 
     def close(self) -> None:

@@ -30,7 +30,7 @@ class RoundAnnouncer:
         self._knows_of_coordinators = False
         self._small_mean_warning = ""
 
-    def tell(self, previous: Record, record: Record) -> None:
+    def announce(self, previous: Record, record: Record) -> None:
         assert self._worker is not None
         is_in = self._worker in (*record.contributors, *record.late) or bool(record.refusal_of(self._worker))
         if is_in != self.was_in:
@@ -40,11 +40,11 @@ class RoundAnnouncer:
         self.was_in = is_in
         if is_in and self._worker == self._reporter(record):
             self._announce_coordinator(previous, record)
-            self.tell_of_others(previous, record)
+            self.announce_others(previous, record)
         if previous.stop_at is None and record.stop_at is not None and self._reporter(record) in (self._worker, None):
             self._announce_stop(record)
 
-    def tell_of_others(self, previous: Record, record: Record) -> None:
+    def announce_others(self, previous: Record, record: Record) -> None:
         self._announce_membership(previous, record)
         self._warn_of_faults(record)
         if self._run_state.is_private and record.mean is not None and not self._run_state.spec.config:
@@ -87,7 +87,7 @@ class RoundAnnouncer:
             logger.info(f"step {record.step}: a coordinator on {host} averages the updates, and sites download their mean")
 
     def _announce_stop(self, record: Record) -> None:
-        if not record.finished and (host := rules.stopper(self._run_state.notices.before(record.notices))) is not None:
+        if not record.finished and (host := rules.stop_requester(self._run_state.notices.before(record.notices))) is not None:
             logger.info(f"step {record.step}: somebody on the host {host!r} has asked all sites to stop, by `disttrain stop`")
 
     def _reporter(self, record: Record) -> int | None:

@@ -17,7 +17,7 @@ from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Record
 from disttrain.hub.protocol.pieces import Transfer
 from disttrain.hub.protocol.polling import PollSchedule
-from disttrain.hub.protocol.round_keys import RoundKeys, Terms
+from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
@@ -72,7 +72,7 @@ class RoundArrivals:
         late: the members that this process has left out because they missed the deadline.
     """
 
-    _terms: Terms
+    _terms: ClosingTerms
     held_up_by: Cause | None = None
     """Why the round has been open for long; None if the network is the cause."""
 
@@ -317,7 +317,7 @@ class RoundArrivals:
             elif is_last_poll:
                 data = connection.get(name, 0.0, is_needless, may_be_damaged=True)
             else:
-                data = connection.look(name, self._schedule(worker, number), is_needless, True, is_there=self._is_closed)
+                data = connection.poll(name, self._schedule(worker, number), is_needless, True, is_there=self._is_closed)
         except Damaged as error:
             logger.warning(f"{error}; it is not used")
             return False

@@ -75,7 +75,7 @@ def clean_up(run_state: RunState, previous: Record, record: Record) -> None:
             _delete_leftovers(connection, record)
 
 
-def forget_meeting(connection: Connection, name: str) -> None:
+def forget_side_channel_exchange(connection: Connection, name: str) -> None:
     """Deletes an old side-channel exchange. A latecomer then gets only its own payload, as after skipping a step."""
     if connection.store.has_series:
         connection.forget(f"agreed/{name}")

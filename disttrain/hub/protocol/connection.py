@@ -133,7 +133,7 @@ class Connection:
         """
         return self.repeat(lambda: self.store.get(self.folder + name, wait), unless, may_be_damaged)
 
-    def look(
+    def poll(
         self,
         name: str,
         schedule: PollSchedule,
@@ -169,7 +169,7 @@ class Connection:
         is_there: Condition = never,
     ) -> bytes:
         schedule = schedule or PollSchedule(self.clock.monotonic(), self.timeouts.heartbeat)
-        while (data := self.look(name, schedule, unless, may_be_damaged, is_there)) is None:
+        while (data := self.poll(name, schedule, unless, may_be_damaged, is_there)) is None:
             pass
         return data
 

@@ -26,8 +26,8 @@ from disttrain.hub.protocol.guards import Guard, Payload
 from disttrain.hub.protocol.heartbeats import send_heartbeats
 from disttrain.hub.protocol.messages import INLINE_BYTES, AveragingRequest, CodecSpec, Contribution, Mean, Record
 from disttrain.hub.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
-from disttrain.hub.protocol.polling import Habit
-from disttrain.hub.protocol.round_keys import RoundKeys, Routes, Terms
+from disttrain.hub.protocol.polling import ArrivalEstimate
+from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys, StreamPools
 from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
 
@@ -66,7 +66,7 @@ class Coordinator:
         self.on_record: Callable[[Record], None] = lambda _: None
         self._averager_for = averager_for
         self._averagers: dict[tuple[int | None, str], Averager] = {}
-        self._routes = Routes(self.connection)
+        self._routes = StreamPools(self.connection)
         self._announcer = RoundAnnouncer(run_state, None)
         run_state.is_far_behind, run_state.coordinates = lambda: False, True
 
@@ -141,7 +141,7 @@ class Coordinator:
 
         run_state.on_notice = end_if_dismissed
         end_if_dismissed()
-        proposal = round.run(Terms(previous, partial(self._propose, round, previous), run_state.spec.least))
+        proposal = round.run(ClosingTerms(previous, partial(self._propose, round, previous), run_state.spec.least))
         newest = run_state.newest
         if newest.number == previous.number:
             return
@@ -155,7 +155,7 @@ class Coordinator:
             self.connection.spawn(clean_up, run_state, previous, record)
             self.on_record(record)
         self.connection.wait_for(lambda: len(run_state.notices) >= record.notices)
-        self._announcer.tell_of_others(previous, record)
+        self._announcer.announce_others(previous, record)
 
     def _open(self, round_keys: RoundKeys, number: int) -> "CoordinatorRound":
         return CoordinatorRound(self.run_state, round_keys, number)
@@ -216,7 +216,7 @@ class CoordinatorRound(RoundArrivals):
         super().__init__(run_state, round_keys, None, lambda: None)
         self.coordinator = coordinator
         self.averager: Averager | None = None
-        self._estimates = defaultdict(Habit)  # sites delay their polls too, and two delays would lengthen each other
+        self._estimates = defaultdict(ArrivalEstimate)  # sites delay their polls too, and two delays would lengthen each other
         self._senior: Contribution | None = None
         self._arrived: tuple[list[Contribution], dict[int, Payload]] | None = None
         self.order: AveragingRequest | None = None
@@ -229,7 +229,7 @@ class CoordinatorRound(RoundArrivals):
     def _is_closed(self) -> bool:
         return self._is_over or self._run_state.newest.number >= self.round_keys.number
 
-    def run(self, terms: Terms) -> Record | None:
+    def run(self, terms: ClosingTerms) -> Record | None:
         """Returns when the round has closed or was ended, with this coordinator's proposal if it has come to one."""
         self._terms, connection, proposal = terms, self._connection, None
         try:

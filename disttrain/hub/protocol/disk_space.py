@@ -15,14 +15,14 @@ from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Condition, Conn
 from disttrain.hub.protocol.pieces import cut
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.server.quota import BLOCK_BYTES, on_disk
-from disttrain.hub.store.hub_requests import MAKE_ROOM, Room
+from disttrain.hub.store.hub_requests import MAKE_ROOM, DiskSpace
 
 HALTED = "been stopped without a last round, because its hub is full"
 """The text of a notice "halt". It completes "the run has …"."""
 LARGER_HUB = "start the hub again with a larger --max-disk, on a disk that has this room"
 
 
-def room_of(connection: Connection) -> Room | None:
+def room_of(connection: Connection) -> DiskSpace | None:
     return connection.repeat(connection.store.room) if connection.store.has_series else None
 
 
@@ -83,7 +83,7 @@ def check_fit(connection: Connection, least_bytes: int, most_bytes: int, what: s
     _warn_if_short(room, most_bytes, what, smaller)
 
 
-def _warn_if_short(room: Room, size: int, what: str, smaller: str) -> None:
+def _warn_if_short(room: DiskSpace, size: int, what: str, smaller: str) -> None:
     if size > (there := room.free_bytes + room.own_bytes):
         cure = LARGER_HUB if size > room.capacity_bytes else MAKE_ROOM
         logger.warning(
@@ -92,7 +92,7 @@ def _warn_if_short(room: Room, size: int, what: str, smaller: str) -> None:
         )
 
 
-class Needs:
+class SpaceCheck:
     """Warns if an elastic run's rounds do not fit on the hub. It refuses nothing, since members come and go."""
 
     def __init__(self, run_state: RunState, worker: int) -> None:

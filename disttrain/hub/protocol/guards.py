@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import median_high
 from typing import NamedTuple
 
-from disttrain.hub.protocol.messages import Contribution, Record, RefusedPayload, Usual
+from disttrain.hub.protocol.messages import Contribution, Record, RefusedPayload, TypicalNorm
 from disttrain.hub.protocol.rules import SILENT
 
 Payload = bytes | bytearray | memoryview
@@ -59,7 +59,7 @@ class Guard:
 
 class Verdict(NamedTuple):
     refused: tuple[RefusedPayload, ...]
-    usual: dict[int, Usual]
+    usual: dict[int, TypicalNorm]
 
 
 class Delta(NamedTuple):
@@ -87,8 +87,8 @@ def judge(guard: Guard, previous: Record, parts: Sequence[Contribution], payload
 
 
 def judge_lengths(
-    guard: Guard, deltas: Mapping[int, Delta], history: dict[int, Usual], is_alone: bool
-) -> tuple[dict[int, str], dict[int, Usual]]:
+    guard: Guard, deltas: Mapping[int, Delta], history: dict[int, TypicalNorm], is_alone: bool
+) -> tuple[dict[int, str], dict[int, TypicalNorm]]:
     """Returns the reason for each sender that is left out, and the ``history`` of all fragments with this round in it."""
     reasons = {worker: reason for worker, delta in deltas.items() if (reason := _beyond_the_bound(guard, delta))}
     informative = {worker: delta for worker, delta in deltas.items() if worker not in reasons and delta.norm and delta.steps}
@@ -116,7 +116,7 @@ def _beyond_the_bound(guard: Guard, delta: Delta) -> str:
     return ""
 
 
-def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usual: Usual | None) -> str:
+def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usual: TypicalNorm | None) -> str:
     peers = median_high(each.at(delta.steps) for each in others) if others else 0.0
     if usual is None:
         is_outvoted = len(others) > 1 or delta.norm > bound_for(guard.scale, delta.steps, DISPUTED_BOUND)
@@ -128,7 +128,7 @@ def _beyond_the_others(guard: Guard, delta: Delta, others: Sequence[Delta], usua
     return f"{_times(delta.norm / recent)} as large as the run's recent ones" if is_far else ""
 
 
-def _next_usual(usual: Usual | None, sound: Sequence[Delta]) -> Usual | None:
+def _next_usual(usual: TypicalNorm | None, sound: Sequence[Delta]) -> TypicalNorm | None:
     """Updates a fragment's history. It begins only with a round whose deltas agree, or it would favour one site."""
     if not sound:
         return usual
@@ -136,10 +136,10 @@ def _next_usual(usual: Usual | None, sound: Sequence[Delta]) -> Usual | None:
     if usual is None:
         agreeing = [each for each in sound if typical.norm <= FAR * each.at(typical.steps)]
         is_disputed = len(sound) == 2 and len(agreeing) < 2
-        return None if is_disputed else Usual(_rounded(typical.norm), typical.steps, _rounded(typical.norm))
+        return None if is_disputed else TypicalNorm(_rounded(typical.norm), typical.steps, _rounded(typical.norm))
     if typical.norm < FADING * usual.norm:
         typical = Delta(FADING * usual.norm, usual.steps)
-    return Usual(_rounded(typical.norm), typical.steps, _rounded(max(usual.peak, typical.norm)))
+    return TypicalNorm(_rounded(typical.norm), typical.steps, _rounded(max(usual.peak, typical.norm)))
 
 
 def _rounded(value: float) -> float:

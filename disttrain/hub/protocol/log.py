@@ -10,7 +10,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.hub.protocol import cleanup, disk_space, guards, rules
 from disttrain.hub.protocol.announcements import RoundAnnouncer
-from disttrain.hub.protocol.cleanup import clean_up, forget_meeting
+from disttrain.hub.protocol.cleanup import clean_up, forget_side_channel_exchange
 from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Cancelled
 from disttrain.hub.protocol.guards import Guard, Payload
 from disttrain.hub.protocol.heartbeats import send_heartbeats
@@ -24,7 +24,7 @@ from disttrain.hub.protocol.messages import (
     Progress,
     Record,
 )
-from disttrain.hub.protocol.round_keys import RoundKeys, Routes, Terms
+from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys, StreamPools
 from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.protocol.worker_round import OutOfStep, WorkerRound
 from disttrain.hub.store.base import Damaged
@@ -95,7 +95,7 @@ class Log:
         self.last_sent = 0
         self._last_opened = 0
         self._ahead: dict[int, WorkerRound] = {}
-        self._routes = Routes(self.connection)
+        self._routes = StreamPools(self.connection)
         self.orders: deque[int] = deque()
         self.snapshots_taken: tuple[int, ...] = ()
         self.last_order: int | None = None
@@ -110,7 +110,7 @@ class Log:
         self._lags: deque[int] = deque(maxlen=ROUNDS_TO_GAIN)
         self._side_channel_records: deque[tuple[int, str]] = deque()  # (round, name) of each that this worker has written
         self._announcer = RoundAnnouncer(run_state, worker)
-        self._space_check = disk_space.Needs(run_state, worker)
+        self._space_check = disk_space.SpaceCheck(run_state, worker)
         run_state.is_far_behind = lambda: run_state.newest.number > self.last.number + 1
         run_state.answers_for = run_state.answers_for | {worker}
         run_state.worker = worker
@@ -244,7 +244,7 @@ class Log:
                 record = record.model_copy(update={"coordinator": None})
             return record.model_copy(update={"steps": self.total_steps, "time": self.connection.clock.wall()})
 
-        record, payloads = self._gather(round, Terms(previous, propose, run_state.spec.least))
+        record, payloads = self._gather(round, ClosingTerms(previous, propose, run_state.spec.least))
         if record is None:
             self.has_lost_track |= round.is_forgotten
             return None
@@ -292,9 +292,9 @@ class Log:
         def propose(parts: Sequence[Contribution], _: Mapping[int, Payload]) -> Record:
             return Record(number=0, author=self.worker, contributions=tuple(sorted(parts, key=lambda each: each.worker)))
 
-        round_keys = RoundKeys(f"aside/{name}/", f"agreed/{name}", Routes(self.connection))
+        round_keys = RoundKeys(f"aside/{name}/", f"agreed/{name}", StreamPools(self.connection))
         newest = self.run_state.newest
-        terms = Terms(_with_the_paused(newest), propose, waits_for_silent=needs_all)
+        terms = ClosingTerms(_with_the_paused(newest), propose, waits_for_silent=needs_all)
         if not needs_all:
             terms = replace(terms, has_moved_on=partial(self._is_beyond, step))
         own = self._contribution(step, payload, Progress())
@@ -343,7 +343,7 @@ class Log:
         inline = bytes(payload) if len(payload) <= INLINE_BYTES else b""
         return Contribution(worker=self.worker, step=step, late=late, size=len(payload), inline=inline, progress=progress)
 
-    def _gather(self, round: WorkerRound, terms: Terms) -> tuple[Record | None, list[Payload] | None]:
+    def _gather(self, round: WorkerRound, terms: ClosingTerms) -> tuple[Record | None, list[Payload] | None]:
         try:
             record, payloads = round.run(terms)
         except Cancelled:
@@ -374,8 +374,8 @@ class Log:
         if record.author == self.worker:
             self.connection.spawn(clean_up, self.run_state, previous, record)
         while self._side_channel_records and self._side_channel_records[0][0] < cleanup.past_of(record, 0):
-            self.connection.spawn(forget_meeting, self.connection, self._side_channel_records.popleft()[1])
-        self._announcer.tell(previous, record)
+            self.connection.spawn(forget_side_channel_exchange, self.connection, self._side_channel_records.popleft()[1])
+        self._announcer.announce(previous, record)
         self.on_record(record)
         self._ask_to_be_awaited()
 

@@ -295,7 +295,7 @@ class RefusedPayload(WireMessage):
     reason: Annotated[str, Field(pattern=r"^[ -~]{1,200}$")]
 
 
-class Usual(NamedTuple):
+class TypicalNorm(NamedTuple):
     """The guards' history of a fragment: the typical ``norm`` of recent deltas of ``steps`` steps, and its ``peak`` so far."""
 
     norm: float
@@ -327,7 +327,7 @@ class Record(WireMessage):
     """The coordinator that is to close the next round."""
     refused: tuple[RefusedPayload, ...] = ()
     """The payloads that a guard has left out. Their workers stay members."""
-    usual: dict[int, Usual] = {}
+    usual: dict[int, TypicalNorm] = {}
     """The guards' history, by fragment."""
     members: tuple[NonNegativeInt, ...] = ()
     """The workers that the next round waits for, the longest-serving first."""

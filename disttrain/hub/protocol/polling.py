@@ -13,7 +13,7 @@ SHRINK_PER_HIT = 0.003
 """An estimate shrinks by this share for each hit in a row. About one first poll in fifteen then misses."""
 
 
-class Habit:
+class ArrivalEstimate:
     """An estimate of the ``seconds`` until an object of some kind appears. A *hit* is a first poll that finds the object."""
 
     def __init__(self) -> None:
@@ -39,8 +39,10 @@ class PollSchedule:
         was_hurried: whether a poll was made early, because the object was said to exist. That happens only once.
     """
 
-    def __init__(self, since: float, longest: float, estimate: Habit | None = None, shortest: float | None = None) -> None:
-        self._since, self._longest, self._estimate = since, longest, estimate or Habit()
+    def __init__(
+        self, since: float, longest: float, estimate: ArrivalEstimate | None = None, shortest: float | None = None
+    ) -> None:
+        self._since, self._longest, self._estimate = since, longest, estimate or ArrivalEstimate()
         self._shortest = SHORTEST_PAUSE * longest if shortest is None else shortest
         self._has_missed = self.was_hurried = False
         self.due = since + self._estimate.seconds

@@ -45,7 +45,7 @@ def form_of(head: Contribution) -> tuple[object, ...]:
     return head.tick, head.size, head.progress.fragment, head.order.recipe, head.order.shows_norm
 
 
-def believed(parts: Sequence[Contribution], num_sites: int) -> list[Contribution]:
+def corrected_by_majority(parts: Sequence[Contribution], num_sites: int) -> list[Contribution]:
     """Returns a round's contributions, corrected so that no single site can end the run.
 
     A wish to end counts only if most sites share it. The step is capped at the second highest, and the lag is the second highest.
@@ -140,7 +140,7 @@ class PrivateCoordinator(Coordinator):
         self, round: CoordinatorRound, previous: Record, parts: Sequence[Contribution], payloads: Mapping[int, Payload]
     ) -> Record:
         assert round.order is not None
-        parts = believed(parts, len(self.run_state.living))
+        parts = corrected_by_majority(parts, len(self.run_state.living))
         whole = super()._propose(round, self._with_metrics(previous), parts, payloads)
         whole = whole.model_copy(update={"previous": previous.digest, "steps": previous.steps or whole.steps})
         self._latest = private_metrics.set_apart(self.connection, whole, keeps_inline=not round.order.recipe), whole

@@ -8,16 +8,16 @@ from disttrain.hub.protocol.connection import Connection
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import INLINE_BYTES, Contribution, Record
 from disttrain.hub.protocol.pieces import STREAMS, Streams
-from disttrain.hub.protocol.polling import Habit
+from disttrain.hub.protocol.polling import ArrivalEstimate
 
 DOWNLOADS = 2 * STREAMS
 """The most pieces that a worker fetches at a time, from all others together."""
 
-ArrivalEstimates = Mapping[int | None, Habit]
+ArrivalEstimates = Mapping[int | None, ArrivalEstimate]
 """The usual delay until each worker's payload appears in a bucket. The key None is for the record."""
 
 
-class Routes:
+class StreamPools:
     """A process's thread pools for uploads and downloads. Rounds that share them are served in the order of their numbers.
 
     Attributes:
@@ -43,7 +43,7 @@ class Routes:
         """
         kind = size.bit_length(), self._last_size <= INLINE_BYTES
         self._last_size = size
-        return self._estimates.setdefault(kind, defaultdict(Habit))
+        return self._estimates.setdefault(kind, defaultdict(ArrivalEstimate))
 
 
 @dataclass(frozen=True)
@@ -52,13 +52,13 @@ class RoundKeys:
 
     folder: str
     record_name: str
-    routes: Routes
+    routes: StreamPools
     number: int = 0
     is_closed: bool = False
     """Whether the record is known to exist, so that there is no use in an upload."""
 
     @classmethod
-    def of_round(cls, number: int, routes: Routes, is_closed: bool = False) -> "RoundKeys":
+    def of_round(cls, number: int, routes: StreamPools, is_closed: bool = False) -> "RoundKeys":
         return cls(f"round/{number}/", f"record/{number}", routes, number, is_closed)
 
     def piece(self, worker: int, number: int) -> str:
@@ -69,7 +69,7 @@ class RoundKeys:
 
 
 @dataclass(frozen=True)
-class Terms:
+class ClosingTerms:
     """The conditions under which a round may close, and the function that makes its record."""
 
     previous: Record

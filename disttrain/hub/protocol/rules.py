@@ -16,7 +16,7 @@ from disttrain.hub.protocol.messages import (
     Record,
     RefusedPayload,
     RunSpec,
-    Usual,
+    TypicalNorm,
     Validation,
 )
 from disttrain.hub.protocol.notices import Notices
@@ -79,7 +79,7 @@ def coordinator(previous: Record, notices: Notices) -> int | None:
     return acting
 
 
-def stopper(notices: Iterable[Notice]) -> str | None:
+def stop_requester(notices: Iterable[Notice]) -> str | None:
     """Returns the host on which somebody has asked all sites to stop."""
     return next((each.text for each in notices if each.kind == "stop"), None)
 
@@ -148,7 +148,7 @@ def headcount(previous: Record, notices: Notices, workers: Sequence[int]) -> int
 
     A run that is asked to stop has enough workers, however few they are: it needs some rounds to agree on its last step.
     """
-    if stopper(notices) is not None:
+    if stop_requester(notices) is not None:
         return sys.maxsize
     last = news(previous, notices)
     pausing = {worker for worker in (*previous.paused, *last) if worker not in last or last[worker].kind == "pause"}
@@ -177,7 +177,7 @@ def next_record(
     author: int | None,
     state_bytes: int,
     refused: tuple[RefusedPayload, ...] = (),
-    usual: dict[int, Usual] | None = None,
+    usual: dict[int, TypicalNorm] | None = None,
     late: Sequence[int] = (),
     mean: Mean | None = None,
 ) -> Record:
@@ -302,7 +302,7 @@ def _ending(
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
-    if stopper(notices) is not None:
+    if stop_requester(notices) is not None:
         wishes.add("stop")
     if is_enough:
         wishes.add("finish")

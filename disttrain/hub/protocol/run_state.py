@@ -347,7 +347,7 @@ class RunState:
             return max(len(self.notices), self.newest.notices) > number
 
         while len(self.notices) <= number:
-            self._take_notice(number, lambda name: connection.look(name, schedule, is_there=is_there))
+            self._take_notice(number, lambda name: connection.poll(name, schedule, is_there=is_there))
 
     def _read_notice(self, number: int, wait: float) -> bool:
         return self._take_notice(number, lambda name: self.connection.get(name, wait))

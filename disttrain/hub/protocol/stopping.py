@@ -82,7 +82,7 @@ def _awaited(run_state: RunState) -> list[int]:
 
 
 def _ask(run_state: RunState) -> None:
-    if rules.stopper(run_state.notices) is None:
+    if rules.stop_requester(run_state.notices) is None:
         run_state.post("stop", text=socket.gethostname())
     logger.info(f"step {run_state.newest.step}: all sites are asked to save and stop. That takes up to two rounds, and goes on "
                 "if you end this command")  # fmt: skip

@@ -25,7 +25,7 @@ from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import INLINE_BYTES, CodecSpec, Contribution, Mean, Record
 from disttrain.hub.protocol.pieces import SMALLEST_PIECE_OF_A_MEAN, Transfer
 from disttrain.hub.protocol.polling import PollSchedule
-from disttrain.hub.protocol.round_keys import RoundKeys, Terms
+from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys
 from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
 from disttrain.hub.waits import Cause
@@ -94,7 +94,7 @@ class WorkerRound(RoundArrivals):
     def _is_up(self) -> bool:
         return self._head_is_up and (self._upload is None or self._upload.complete)
 
-    def run(self, terms: Terms) -> tuple[Record, list[Payload] | None]:
+    def run(self, terms: ClosingTerms) -> tuple[Record, list[Payload] | None]:
         """Returns the record, and its payloads or their mean; None if one of them cannot be fetched.
 
         Raises ``Cancelled`` if the worker gives up.
@@ -274,7 +274,7 @@ class WorkerRound(RoundArrivals):
         yields = connection.store.bills_requests and not self._proposes_first(arrived)
         schedule = PollSchedule(self._moved_at, connection.timeouts.heartbeat, self._estimates[None] if yields else None)
         for _ in range(POLLS_BEFORE_PROPOSING * yields):
-            if (data := connection.look(name, schedule, self._is_closed)) is not None:
+            if (data := connection.poll(name, schedule, self._is_closed)) is not None:
                 self._take_record(data)
                 return
         if connection.create(name, record.encode(), self._is_closed):

@@ -12,7 +12,7 @@ from disttrain.hub.store.signing import body_of
 
 MOST_NOTICE_BYTES = 2**14
 """The size limit of a site's notice, because every member keeps all notices in memory."""
-MOST_FACTS_BYTES = 2**20
+MOST_METADATA_BYTES = 2**20
 """The bytes that are kept of revoked sites' metadata in start/, the oldest first. Newcomers compare their settings with it."""
 
 
@@ -96,7 +96,7 @@ class Gate:
         kept_bytes = 0
         for _, name, size in sorted(metadata):
             kept_bytes += size
-            if kept_bytes > MOST_FACTS_BYTES:
+            if kept_bytes > MOST_METADATA_BYTES:
                 self._disk.forget(self._run, name)
 
     def _allows(self, caller: Caller, method: str, name: str) -> bool:

@@ -15,12 +15,12 @@ from functools import partial
 from pathlib import Path
 
 from disttrain.core.disk import sync_folder, write_atomically
-from disttrain.hub.server.quota import ALL, NOTHING, Reserve, Usage, facts_in, files_in, is_lack_of_room, on_disk
+from disttrain.hub.server.quota import ALL, NOTHING, Reserve, Usage, file_stats_in, files_in, is_out_of_space, on_disk
 from disttrain.hub.store.base import Refused
-from disttrain.hub.store.hub_requests import KeptRun, Room
+from disttrain.hub.store.hub_requests import DiskSpace, KeptRun
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES
 
-MOST_LASTING = 4096
+MOST_SYNCED_FOLDERS = 4096
 """The number of folders that are remembered as synced. A forgotten folder is synced again."""
 _PRIVATE = "is.private"  # no object can have a dot in its name
 
@@ -58,7 +58,7 @@ class Disk:
         self._reserve.write(ALL, partial(write_atomically, path, text, permissions=0o600))
         sync_folder(self._folder)
 
-    def room(self, run: str) -> Room:
+    def room(self, run: str) -> DiskSpace:
         return self._usage.room(run, self._reserve.missing_bytes)
 
     def add_run(self, run: str, is_private: bool = False) -> None:
@@ -78,7 +78,7 @@ class Disk:
         runs = []
         for folder in filter(Path.is_dir, self._runs.iterdir()):
             with suppress(FileNotFoundError):  # removed meanwhile
-                objects = [(on_disk(each.st_size), each.st_mtime) for each in facts_in(folder)]
+                objects = [(on_disk(each.st_size), each.st_mtime) for each in file_stats_in(folder)]
                 times = [written for _, written in objects] or [folder.stat().st_mtime]
                 age, idle = (max(0, int(time.time() - each)) for each in (min(times), max(times)))
                 runs.append(KeptRun(folder.name, len(objects), sum(size for size, _ in objects), age, idle))
@@ -114,7 +114,7 @@ class Disk:
         try:
             is_new = self._create(run, name, data, is_of_a_series, share)
         except OSError as error:
-            if is_lack_of_room(error):
+            if is_out_of_space(error):
                 self._usage.note_upload(run, size, was_refused=True)
             raise
         if is_new and not share:
@@ -214,7 +214,7 @@ class Disk:
         """Syncs an object's folder, and the ``depth`` folders above it unless that has been done since it was made."""
         with self._changed:
             state = self._synced_folders.setdefault(folder, [False])  # a folder that is deleted and made again gets a new one
-            if len(self._synced_folders) > MOST_LASTING:
+            if len(self._synced_folders) > MOST_SYNCED_FOLDERS:
                 del self._synced_folders[next(iter(self._synced_folders))]
         with suppress(FileNotFoundError):  # deleted meanwhile
             for each in (folder, *(() if state[0] else folder.parents[:depth])):

@@ -17,7 +17,7 @@ from aiohttp.http import HttpProcessingError
 from disttrain.core.log import logger
 from disttrain.hub.server.access_control import Gate
 from disttrain.hub.server.disk import Disk
-from disttrain.hub.server.quota import is_lack_of_room, share_for
+from disttrain.hub.server.quota import is_out_of_space, share_for
 from disttrain.hub.store import base
 from disttrain.hub.store.base import MAX_WAIT_SECONDS, SERIES, Refused, check_name, check_prefix
 from disttrain.hub.store.bodies import SLICE_BYTES, OutgoingBody
@@ -287,7 +287,7 @@ class HubServer(web.Server):
 
     def _disk_trouble(self, error: OSError) -> str:
         cause = error.strerror
-        reason = f"its disk is full ({cause}): {MAKE_ROOM}" if is_lack_of_room(error) else f"its disk fails ({cause})"
+        reason = f"its disk is full ({cause}): {MAKE_ROOM}" if is_out_of_space(error) else f"its disk fails ({cause})"
         self._warn(reason)
         return reason
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from disttrain.hub.store.hub_requests import Room
+from disttrain.hub.store.hub_requests import DiskSpace
 from disttrain.hub.store.members import OWNER
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ def share_for(name: str, size: int, member: int | None) -> float:
     return FOR_ROUNDS if _OF_A_ROUND.fullmatch(name) else NOTHING
 
 
-def is_lack_of_room(error: OSError) -> bool:
+def is_out_of_space(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -78,7 +78,7 @@ class Reserve:
         try:
             return attempt()
         except OSError as error:
-            if not (share and is_lack_of_room(error)):
+            if not (share and is_out_of_space(error)):
                 raise
         finally:
             with self._idle:
@@ -94,7 +94,7 @@ class Reserve:
                 try:
                     return attempt()
                 except OSError as error:
-                    if not is_lack_of_room(error) or self._num_files <= fewest:
+                    if not is_out_of_space(error) or self._num_files <= fewest:
                         raise
                 self._file(self._num_files - 1).unlink(missing_ok=True)
                 self._num_files -= 1
@@ -133,7 +133,7 @@ def files_in(folder: Path) -> Iterator[Path]:
         yield from (Path(parent, name) for name in names)
 
 
-def facts_in(folder: Path) -> Iterator[os.stat_result]:
+def file_stats_in(folder: Path) -> Iterator[os.stat_result]:
     for path in files_in(folder):
         with suppress(FileNotFoundError):
             yield path.stat()
@@ -185,7 +185,7 @@ class Usage:
         """Recounts the files without the lock. A run that changes meanwhile keeps its count, since the scan may miss files."""
         began_at = time.monotonic()
         try:
-            found = {run.name: sum(on_disk(each.st_size) for each in facts_in(run)) for run in self._runs.iterdir()}
+            found = {run.name: sum(on_disk(each.st_size) for each in file_stats_in(run)) for run in self._runs.iterdir()}
             with self._lock:
                 kept = {run: size for run, size in self._bytes.items() if run in self._changed}
                 self._bytes = Counter({run: size for run, size in found.items() if run not in self._changed} | kept)
@@ -200,7 +200,7 @@ class Usage:
             elif run in self._refusals and size >= self._refusals[run][1]:
                 del self._refusals[run]
 
-    def room(self, run: str, reserved_bytes: int) -> Room:
+    def room(self, run: str, reserved_bytes: int) -> DiskSpace:
         """Returns the disk space as ``run`` sees it. The file system calls ``reserved_bytes`` free, but they are not."""
         system = os.statvfs(self._runs)
         whole, free = (system.f_frsize * blocks for blocks in (system.f_blocks, system.f_bavail))
@@ -211,4 +211,4 @@ class Usage:
         with self._lock:
             free = max(0, min(self._max_bytes - self._bytes.total(), free - reserved_bytes))
             is_full = run in self._refusals and time.monotonic() - self._refusals[run][0] < REFUSAL_SECONDS
-            return Room(min(self._max_bytes, whole), free, self._bytes[run], is_full)
+            return DiskSpace(min(self._max_bytes, whole), free, self._bytes[run], is_full)

@@ -25,7 +25,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Protocol, Self
 
-from disttrain.hub.store.hub_requests import Room
+from disttrain.hub.store.hub_requests import DiskSpace
 
 MAX_NAME_LENGTH = 200
 MAX_OBJECT_BYTES = 4 * 2**20  # what a caller may pass; sealing adds a few bytes to it
@@ -154,7 +154,7 @@ class Store(ABC):
     def forget(self, name: str) -> None:  # noqa: B027
         """Deletes one object that is not the last of a series, or does nothing."""
 
-    def room(self) -> Room | None:
+    def room(self) -> DiskSpace | None:
         """Returns the store's used and free space, or None if it does not report that."""
         return None
 

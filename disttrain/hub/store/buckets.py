@@ -30,7 +30,7 @@ from disttrain.hub.store.base import (
     check_name,
     check_prefix,
 )
-from disttrain.hub.store.hub_requests import may_pass
+from disttrain.hub.store.hub_requests import is_transient
 from disttrain.hub.store.places import BucketPlace, FolderPlace
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.hub.store.transport import Response, Transport, printable
@@ -279,6 +279,6 @@ class BucketStore(_Obstore):
         if answer.status == 501 or (code and code[1] == "NotImplemented"):
             return Refused(f"{said}: it cannot create an object only if it is absent; use another store, or `disttrain hub`")
         # 409: another upload of this name is under way. An answer without a code is a proxy's.
-        if may_pass(answer.status) or answer.status == 409 or not code or code[1] == "RequestTimeout":
+        if is_transient(answer.status) or answer.status == 409 or not code or code[1] == "RequestTimeout":
             return Unreachable(said)
         return Refused(f"{said}: {_ADVICE.get(code[1], _CHECK_KEYS)}")

@@ -27,11 +27,11 @@ from disttrain.hub.store.hub_requests import (
     ROOM,
     ROOT,
     START_HEADER,
+    DiskSpace,
     KeptRun,
-    Room,
-    may_pass,
+    is_transient,
 )
-from disttrain.hub.store.hub_restarts import Witnesses
+from disttrain.hub.store.hub_restarts import SeenObjects
 from disttrain.hub.store.places import HubPlace
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.hub.store.secret import Secret
@@ -77,7 +77,7 @@ class _Requests:
             # nginx answers 500 when it has no free connection.
             raise Unreachable(said + _PROXY_ADVICE * (answer.status == 500 and not self._is_pinned))
         if answer.status not in expected:
-            kind = KeyChanged if answer.status == 409 else Unreachable if may_pass(answer.status) else Refused
+            kind = KeyChanged if answer.status == 409 else Unreachable if is_transient(answer.status) else Refused
             raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
         return answer
 
@@ -85,7 +85,7 @@ class _Requests:
 class HubStore(Store):
     """The objects of the run that ``secret`` opens, as the hub keeps them: this class does not encrypt.
 
-    Each start of a hub has a random id, which every request repeats. After a restart, no call succeeds until the ``Witnesses``
+    Each start of a hub has a random id, which every request repeats. After a restart, no call succeeds until the ``SeenObjects``
     have shown that the hub has lost nothing.
 
     Any thread may call. ``_lock`` guards the witnesses and changes of the start's id, and is never held during a request.
@@ -99,7 +99,7 @@ class HubStore(Store):
         super().__init__()
         self._requests = _Requests(place, run or secret.run, secret, self.traffic)
         self._lock = threading.Lock()
-        self._witnesses = Witnesses()
+        self._witnesses = SeenObjects()
         self._start = ANY_START  # the id of the hub's start; a hub of an earlier release sends none
         self._ended_start = ""  # the id of a start that is known to be over
         self._loss = ""
@@ -141,11 +141,11 @@ class HubStore(Store):
         if self._start != ANY_START:
             self._make("DELETE", name, (204,))
 
-    def room(self) -> Room | None:
+    def room(self) -> DiskSpace | None:
         if (data := self.get(ROOM)) is None:
             return None
         try:
-            return Room.parse(data.decode())
+            return DiskSpace.parse(data.decode())
         except ValueError:
             raise Unreachable(f"{self._requests.place} answers with something that does not tell its room") from None
 

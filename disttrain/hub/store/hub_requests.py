@@ -13,7 +13,7 @@ request                       token of   answer
 ``DELETE RUN/PREFIX/``        the run    204
 ``DELETE RUN/NAME``           the run    204
 ``GET RUN/SERIES/last``       the run    200: the highest number in that folder, or -1
-``GET RUN/room``              the run    200: a ``Room``, as words
+``GET RUN/room``              the run    200: a ``DiskSpace``, as words
 ``DELETE RUN/revoked/``       the run    204: the uploads of a private run's revoked sites are gone
 ``GET runs/``                 the hub    200: a ``KeptRun`` in each line, as words
 ``DELETE runs/RUN``           the hub    204: the run and its token are gone. 404: no such run
@@ -79,7 +79,7 @@ class KeptRun(NamedTuple):
         return cls(bytes.fromhex(name).hex(), int(objects), int(size), int(age), int(idle))
 
 
-class Room(NamedTuple):
+class DiskSpace(NamedTuple):
     """A hub's disk space, as one run sees it. The run's ``own_bytes`` are not among the free ones."""
 
     capacity_bytes: int
@@ -98,6 +98,6 @@ class Room(NamedTuple):
         return cls(capacity, free, own, bool(is_full))
 
 
-def may_pass(status: int) -> bool:
+def is_transient(status: int) -> bool:
     """Returns whether an HTTP status is a transient failure, which is worth a retry."""
     return status in (408, 428, 429) or status >= 500

@@ -13,7 +13,7 @@ _NUMBERED = re.compile(r"(?P<kind>(?:again/[0-9]+/)?(?:run|(?:record|notice|call
 _UPLOAD = re.compile(r"(?P<log>(?:again/[0-9]+/)?)round/(?P<round>[0-9]+)/.*")
 
 
-class Witnesses:
+class SeenObjects:
     """The newest objects that one process has read or written. Not thread-safe: ``HubStore`` notes and copies under its lock."""
 
     def __init__(self) -> None:
@@ -30,8 +30,8 @@ class Witnesses:
         elif is_own and (match := _UPLOAD.fullmatch(name)) and (self._upload is None or int(match["round"]) >= self._upload[0]):
             self._upload = int(match["round"]), name, f"{match['log']}record/{match['round']}"
 
-    def copy(self) -> "Witnesses":
-        other = Witnesses()
+    def copy(self) -> "SeenObjects":
+        other = SeenObjects()
         other._newest, other._upload = dict(self._newest), self._upload
         return other
 

@@ -14,7 +14,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from disttrain.hub.store.base import MAX_OBJECT_BYTES, Damaged, Refused, Store, check_name
-from disttrain.hub.store.hub_requests import Room
+from disttrain.hub.store.hub_requests import DiskSpace
 from disttrain.hub.store.secret import Secret
 
 _VERSION = b"\x01"
@@ -67,7 +67,7 @@ class SealedStore(Store):
     def forget(self, name: str) -> None:
         self.inner.forget(name)
 
-    def room(self) -> Room | None:
+    def room(self) -> DiskSpace | None:
         return self.inner.room()
 
     def close(self) -> None:

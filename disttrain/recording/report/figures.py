@@ -145,9 +145,9 @@ INCHES = (4.5, 3.1)
 PARTS = {"compute": "#9db8d2", "optimizer": "#4c7aa8", "waiting for the network": "#D55E00"}
 OTHER_WAITS = {"waiting for slower workers": "#E69F00", "waiting for other causes": "#CC79A7"}
 """Further parts of a step's time, which are drawn only if some run has measured them."""
-NOT_OF_A_SINGLE_RUN = ("tokens", "seconds", "virtual_seconds")
+LEFT_OUT_OF_THE_PNG = ("tokens", "seconds", "virtual_seconds")
 """The x axes that ``loss.png`` leaves out. At a constant speed, their curves look like the one against steps."""
-LOOK: Any = {
+SVG_STYLE: Any = {
     "font.size": 10,
     "axes.spines.top": False,
     "axes.spines.right": False,
@@ -166,7 +166,7 @@ LOOK: Any = {
 """The style of all SVG figures, as matplotlib's ``rcParams``."""
 MARGINS = {"left": 0.175, "right": 0.94, "bottom": 0.17, "top": 0.955}
 """The margins of a curve's figure. The right one has room for half of the label at the axis's end."""
-ABOVE: Any = {"frameon": False, "loc": "outside upper left", "fontsize": 9, "ncols": 2, "handlelength": 1}
+LEGEND_ABOVE: Any = {"frameon": False, "loc": "outside upper left", "fontsize": 9, "ncols": 2, "handlelength": 1}
 """The arguments for a legend above the axes."""
 LEGEND_INCHES = 0.2
 """The height of a legend's second row."""
@@ -184,7 +184,7 @@ def plot_losses(runs: Sequence[RunRecord], picture: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure as Canvas
 
-    axes = [axis for axis in axes_of(runs) if axis.key not in NOT_OF_A_SINGLE_RUN]
+    axes = [axis for axis in axes_of(runs) if axis.key not in LEFT_OUT_OF_THE_PNG]
     with rc_context({"text.parse_math": False}):
         canvas = Canvas(figsize=(5 * len(axes), 4), layout="constrained")
         panels = canvas.subplots(1, len(axes), sharey=True, squeeze=False)[0]
@@ -290,7 +290,7 @@ def split_figure(runs: Sequence[RunRecord]) -> list[Figure]:
             left = [a + b for a, b in zip(left, widths, strict=True)]
         _name_rows(axes, runs)
         axes.set_xlabel("time per step (ms)")
-        axes.figure.legend(**ABOVE)  # the axes may be narrower than the legend
+        axes.figure.legend(**LEGEND_ABOVE)  # the axes may be narrower than the legend
 
     note = "While a worker waits, it computes nothing. Validation and checkpoints are not counted."
     if missing := [run.name for run, split in zip(runs, splits, strict=True) if split is None]:
@@ -320,7 +320,7 @@ def to_svg(draw: Callable[[Any], None], inches: tuple[float, float] | None = Non
     from matplotlib import rc_context
     from matplotlib.figure import Figure as Canvas
 
-    with rc_context(LOOK | {"svg.hashsalt": "disttrain"}), warnings.catch_warnings():
+    with rc_context(SVG_STYLE | {"svg.hashsalt": "disttrain"}), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # warnings about glyphs that matplotlib's font lacks; the browser has them
         canvas = Canvas(figsize=inches or INCHES, layout="constrained" if inches else None)
         draw(canvas.subplots())

@@ -182,14 +182,14 @@ def differences(runs: Sequence[RunRecord]) -> list[tuple[str, list[str]]]:
 
 
 HERE = Path(__file__).parent
-OF_SEVERAL = Path("runs/report.html")
+COMPARISON_REPORT = Path("runs/report.html")
 """The default path of a report on several runs."""
 IN_OTHER_FIGURES = {
     *("step", "tokens", "loss", "validation_loss", "seconds", "payload_bytes", "wire_bytes", "exposed_seconds"),
     *("optimizer_seconds", "evaluation_seconds", "checkpoint_seconds", "bytes_up", "bytes_down"),
     *("gradient_evaluations", "samples_scored", "virtual_seconds", VALIDATED_AT),
 }
-OF_EVERY_RUN = ("learning_rate", "gradient_norm", "tokens_per_second", "skipped_steps")
+OPTIMIZER_METRICS = ("learning_rate", "gradient_norm", "tokens_per_second", "skipped_steps")
 """The keys of records that do not come from the strategy. Their figures are in the optimizer's section."""
 LABELS = {
     "validation_accuracy": "accuracy (share)",
@@ -212,7 +212,7 @@ def draw_pictures(folder: RunFolder) -> None:
 def report_on(paths: Sequence[Path], output: Path | None) -> Path:
     """Implements ``disttrain report``: writes the page about runs that have ended or are still going on; returns its path."""
     runs = read_runs(paths)
-    target = output or (RunFolder(paths[0]).report if len(paths) == 1 else OF_SEVERAL)
+    target = output or (RunFolder(paths[0]).report if len(paths) == 1 else COMPARISON_REPORT)
     if target.is_dir():
         raise UserError(f"--output {target} is a folder: name a file, such as {target / 'report.html'}")
     try:
@@ -272,7 +272,7 @@ def _sections(runs: Sequence[RunRecord]) -> Iterable[tuple[str, list[figures.Fig
     yield "Who trained", contributor_figures(runs)
     keys = _metrics(runs)[:MOST_METRICS]
     validation = [key for key in keys if key.startswith(("validation_", "mean_model_"))]
-    common = [key for key in keys if key in OF_EVERY_RUN]
+    common = [key for key in keys if key in OPTIMIZER_METRICS]
     own = [key for key in keys if key not in validation and key not in common]
     yield "Validation", figures.metric_figures(runs, validation, LABELS)
     yield "Of the rounds" if all(run.federated for run in runs) else "Of the strategy", figures.metric_figures(runs, own, LABELS)

@@ -18,17 +18,17 @@ RECENT_ROUNDS = 50
 MOST_STRETCHES = 160
 """The maximum number of stretches, and so of a curve's points."""
 
-Part = Literal["counted", "late", "left_out"]
+ExchangeOutcome = Literal["counted", "late", "left_out"]
 """The outcome of an exchange for one site: its update counted, came too late, or was left out."""
 Points = list[tuple[int, float]]
 """A curve, as pairs of a step and a value."""
 
 
-class Share(NamedTuple):
+class ExchangeEntry(NamedTuple):
     """One worker's part in one exchange. The bytes are payloads only, without headers and snapshots."""
 
     worker: int
-    part: Part
+    part: ExchangeOutcome
     sent_bytes: int
     received_bytes: int
     loss: float | None = None
@@ -40,22 +40,22 @@ class HistorySpan(NamedTuple):
 
     start: int
     end: int
-    part: Part
+    part: ExchangeOutcome
 
 
-def shares_of(record: Record) -> Iterator[Share]:
+def exchange_entries(record: Record) -> Iterator[ExchangeEntry]:
     """Yields an entry for each worker of an exchange. A worker downloads the coordinator's mean, or else all other payloads."""
     size = max((each.size for each in record.contributions), default=0)
     senders = [*record.contributors, *(each.worker for each in record.refused)]
 
-    def share(worker: int, part: Part) -> Share:
+    def share(worker: int, part: ExchangeOutcome) -> ExchangeEntry:
         sent = size * (part != "late")
-        return Share(worker, part, sent, record.mean.size if record.mean else size * len(senders) - sent)
+        return ExchangeEntry(worker, part, sent, record.mean.size if record.mean else size * len(senders) - sent)
 
     for each in record.contributions:
         result = each.progress.validation
         is_finite = result is not None and finite(result.loss) is not None
-        part: Part = "left_out" if record.is_withheld else "counted"
+        part: ExchangeOutcome = "left_out" if record.is_withheld else "counted"
         yield share(each.worker, part)._replace(loss=finite(each.progress.loss), validation=result if is_finite else None)
     yield from (share(each.worker, "left_out") for each in record.refused)
     yield from (share(worker, "late") for worker in record.late.keys() - set(senders))
@@ -125,7 +125,7 @@ class _Stretch:
         for site, reported in other.validations.items():
             self.note(site, reported)
 
-    def part_of(self, site: int) -> Part | None:
+    def part_of(self, site: int) -> ExchangeOutcome | None:
         """Returns the site's usual outcome; None if mostly absent. Being left out is rare and serious, so it always shows."""
         if self.counts["left_out", site]:
             return "left_out"
@@ -169,7 +169,7 @@ class History:
         stretch.step = max(stretch.step, record.step)
         stretch.add("exchange", None, 1, weight)
         stretch.add("loss", None, finite(record.loss), weight)
-        for share in (each for each in shares_of(record) if each.worker < len(site_slots)):
+        for share in (each for each in exchange_entries(record) if each.worker < len(site_slots)):
             site = site_slots[share.worker].number
             self.sent_bytes[site] += weight * share.sent_bytes
             self.received_bytes[site] += weight * share.received_bytes

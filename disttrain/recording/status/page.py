@@ -18,15 +18,15 @@ from disttrain.recording.report.contributors import draw_bars, short
 from disttrain.recording.report.figures import COLOURS, INCHES, Figure, draw_curve, leave_out_the_start, name_x_axis, to_svg
 from disttrain.recording.report.page import Headline, fill
 from disttrain.recording.status import text
-from disttrain.recording.status.history import Part, Points
+from disttrain.recording.status.history import ExchangeOutcome, Points
 from disttrain.recording.status.view import Curves, RunView, SiteView
 
 INK = "#1c2330"
 SITE_COLOURS = tuple(colour for colour in COLOURS if colour != "#000000")
 ONE_OF_MANY = "#8fb3d1"
 """The colour of all sites, if there are more sites than colours."""
-PART_COLOURS: dict[Part, str] = {"counted": "#7fa9cf", "late": "#f0b23e", "left_out": "#b3261e"}
-PART_WORDS: dict[Part, str] = {"counted": "counted", "late": "late", "left_out": "left out"}
+PART_COLOURS: dict[ExchangeOutcome, str] = {"counted": "#7fa9cf", "late": "#f0b23e", "left_out": "#b3261e"}
+PART_WORDS: dict[ExchangeOutcome, str] = {"counted": "counted", "late": "late", "left_out": "left out"}
 MOST_ROWS = 128
 ROW_INCHES = 0.19
 

@@ -5,12 +5,12 @@ from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.store.base import Store
 from disttrain.recording.display import readable_bytes, readable_seconds
 from disttrain.recording.status.view import RunView, SiteView
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 
 
 def status(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> str:
     """Returns the whole output about the run in ``store``, and closes ``store``."""
-    view = look(store, timeouts, clock)
+    view = fetch_view(store, timeouts, clock)
     if not view.sites:
         return view.says
     paragraphs = [[view.says, _progress(view)], _table(view), [*_bytes(view), *remarks(view)]]

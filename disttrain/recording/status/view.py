@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, computed_field
 from disttrain.hub.protocol import rules, sites
 from disttrain.hub.protocol.messages import Record
 from disttrain.hub.protocol.run_state import RunState
-from disttrain.recording.status.history import HistorySpan, Points, Share, finite, shares_of
+from disttrain.recording.status.history import ExchangeEntry, HistorySpan, Points, exchange_entries, finite
 from disttrain.recording.status.reader import LogReader
 
 RunCondition = Literal[
@@ -167,10 +167,10 @@ def view_of(reader: LogReader, state: RunCondition, says: str = "") -> RunView:
     run_state, history = reader.run_state, reader.history
     newest = run_state.newest
     recent = [record for _, record in sorted(history.recent.items())]
-    shares = [share for record in recent for share in shares_of(record)]
+    shares = [share for record in recent for share in exchange_entries(record)]
     counted = [share for share in shares if share.part == "counted"]
     validation_step, validation_loss, validation_sites = history.validation() or (None, None, None)
-    coordinator, stopper = run_state.coordinator, rules.stopper(run_state.notices)
+    coordinator, stopper = run_state.coordinator, rules.stop_requester(run_state.notices)
     return RunView(
         state=state,
         says=says or SENTENCES.get(state) or _waiting_sentence(run_state),
@@ -214,7 +214,7 @@ def _seconds_left(recent: Sequence[Record]) -> float | None:
     return max(0, recent[-1].steps - recent[-1].step) * seconds / steps if steps > 0 and seconds > 0 else None
 
 
-def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], shares: Sequence[Share]) -> list[SiteView]:
+def _sites(reader: LogReader, run: RunCondition, recent: Sequence[Record], shares: Sequence[ExchangeEntry]) -> list[SiteView]:
     run_state, history, site_slots = reader.run_state, reader.history, reader.run_state.site_slots
     known = [(site_slots[share.worker].number, share) for share in shares if share.worker < len(site_slots)]
     parts = Counter((site, share.part) for site, share in known)

@@ -13,7 +13,7 @@ from disttrain.hub.protocol.clock import Clock
 from disttrain.hub.protocol.connection import Cancelled, Connection, Timeouts, as_user_errors, never
 from disttrain.hub.protocol.run_state import RunState, has_begun, name_of_spec, read_spec
 from disttrain.hub.store.base import Gone, NobodyListens, Refused, Store, Unreachable
-from disttrain.hub.store.hub_requests import ROOM, Room
+from disttrain.hub.store.hub_requests import ROOM, DiskSpace
 from disttrain.recording.status.reader import LogReader
 from disttrain.recording.status.view import OVER, SENTENCES, RunView, plain, state_of, view_of
 
@@ -30,7 +30,7 @@ class HubGone(UserError):
     """Nobody listens at the hub's address. No host can tell from outside whether the hub has ended with its run."""
 
 
-def look(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> RunView:
+def fetch_view(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = None) -> RunView:
     """Returns one view of a run, and closes ``store``. Waits for a round or a heartbeat, at most about ``timeouts.silence``."""
     with closing(Watch(store, timeouts or Timeouts(unreachable=Timeouts.silence), clock)) as watch:
         try:
@@ -185,7 +185,7 @@ class _FailureTrackingStore(Store):
         with self._tracking(series):
             return self._inner.last(series)
 
-    def room(self) -> Room | None:
+    def room(self) -> DiskSpace | None:
         with self._tracking(ROOM):
             return self._inner.room()
 

@@ -7,17 +7,17 @@ from typing import NamedTuple
 
 from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, format_duration
-from disttrain.strategies.auto.decision import RoundSettings, Timing, is_thrifty
+from disttrain.strategies.auto.decision import RoundSettings, Timing, saves_cost
 from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.measuring import SECOND
-from disttrain.strategies.auto.speedup import OneMore, RateFactors, Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.speedup import ExtraWorkerGain, RateFactors, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.roles import counted_steps, trains_on
 from disttrain.strategies.thin_link.defaults import has_adapters
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 
-CURES = "longer steps (a larger batch), fewer trained parameters (LoRA), a longer run or a faster link would help"
+SPEEDUP_ADVICE = "longer steps (a larger batch), fewer trained parameters (LoRA), a longer run or a faster link would help"
 
 
 def rounded_time(microseconds: float) -> str:
@@ -70,7 +70,7 @@ class ChoiceAnnouncer:
     @property
     def _should_log(self) -> bool:
         world = self._strategy.world
-        return bool(self._estimates.measures.step) and speaks(world) and (world.size > 1 or world.elastic)
+        return bool(self._estimates.measures.step) and logs_for_host(world) and (world.size > 1 or world.elastic)
 
     def announce(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
         """Logs a choice and its reason: the link's speed if ``is_by_the_link``, and otherwise the duration of exchanges."""
@@ -88,7 +88,7 @@ class ChoiceAnnouncer:
             found.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
         elif chosen.rounds is not None:
             found.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
-        if is_thrifty(chosen.timing):
+        if saves_cost(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
         strategy.context.tell(f"step {counted_steps(strategy)}: auto {verb} {decision} ({'; '.join(found)})")
@@ -117,13 +117,13 @@ class ChoiceAnnouncer:
             self._announce_enough_workers(chosen)
             self._announce_learning_rate(chosen)
         else:
-            logger.warning(f"{worth.verdict(workers)}; {CURES}")
+            logger.warning(f"{worth.verdict(workers)}; {SPEEDUP_ADVICE}")
 
     def _announce_enough_workers(self, chosen: Chosen) -> None:
         if chosen.rounds is None or self._has_announced_enough:
             return
         measures, steps = self._estimates.measures, self._strategy.context.total_steps
-        further = OneMore.beside(measures.workers, measures.speed / 1000, chosen.rounds.period, chosen.optimizer, steps)
+        further = ExtraWorkerGain.of(measures.workers, measures.speed / 1000, chosen.rounds.period, chosen.optimizer, steps)
         if not further.is_worth_having:
             self._has_announced_enough = True
             self._strategy.context.tell(further.verdict)

@@ -4,8 +4,8 @@ The inputs are what ``auto`` has measured, or what ``disttrain plan`` is given. 
 integers, so workers with the same measurements make the same choice on any host.
 
 Rounds are as short as the link allows, except through a storage bucket, which bills every request. Two sites with adapters would
-exchange several times a second there, and pay more for the bucket than for their GPUs. So :class:`Thrift` lengthens their rounds.
-But long rounds learn less in a step (see `speedup.py`), so it lengthens them only while they keep most of DDP's gain.
+exchange several times a second there, and pay more for the bucket than for their GPUs. So :class:`CostSaving` lengthens their
+rounds. But long rounds learn less in a step (see `speedup.py`), so it lengthens them only while they keep most of DDP's gain.
 """
 
 import math
@@ -24,13 +24,13 @@ LONGEST_ROUND, STEPS_FOR_IT = 32, 2_000
 """The longest period that saves money, and the steps that a run needs for it. Shorter runs suffer more, and cost little."""
 
 
-class Thrift(NamedTuple):
+class CostSaving(NamedTuple):
     """The longest period that a run accepts to save money on a bucket's requests. The default saves nothing."""
 
     longest_period: int = 0
 
     @classmethod
-    def for_a_bucket(cls, total_steps: int | None) -> "Thrift":
+    def for_a_bucket(cls, total_steps: int | None) -> "CostSaving":
         steps = min(total_steps or STEPS_FOR_IT, STEPS_FOR_IT)
         return cls(math.isqrt(LONGEST_ROUND**2 * steps // STEPS_FOR_IT))
 
@@ -49,7 +49,7 @@ SCANT = 96
 """Rounds are lengthened only if exchanges get less than this percentage of their time."""
 AMPLE = 145
 """Rounds are shortened only if exchanges could then take this percentage of their time. So noise changes nothing."""
-BEARABLE = 15
+MOST_WAITING_PERCENT = 15
 """Workers begin to average gradients if they would wait at most this percentage of a step. They stop at twice as much."""
 SIMILAR_SPEED = 80
 """Gradients make all wait for the slowest worker. So the fastest one's step must take this percentage of the slowest's."""
@@ -75,7 +75,7 @@ class Timing(NamedTuple):
     fragments: int = FRAGMENTS
     late: int = 0
     """The steps by which a worker may lag, because one step of its own takes several of the others'."""
-    thrift: Thrift = Thrift()
+    cost_saving: CostSaving = CostSaving()
 
     @property
     def report(self) -> int:
@@ -89,17 +89,17 @@ class Timing(NamedTuple):
         return self.fragments * each
 
 
-def fitting(timing: Timing, leeway: int | None = None) -> RoundSettings:
-    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and ``thrift`` holds."""
+def shortest_rounds(timing: Timing, leeway: int | None = None) -> RoundSettings:
+    """Returns the shortest rounds, and the shortest delay, with which no worker waits for the link and ``cost_saving`` holds."""
     period = max(SHORTEST_ROUND, _steps(timing.round * (leeway or LEEWAY_OF_A_ROUND) // 100 + timing.report, timing))
     leeway = leeway or LEEWAY
-    period = max(period, timing.thrift.period(timing.step, timing.fragments, leeway))
+    period = max(period, timing.cost_saving.period(timing.step, timing.fragments, leeway))
     return RoundSettings(period, _delay(timing, period, leeway))
 
 
-def is_thrifty(timing: Timing) -> bool:
+def saves_cost(timing: Timing) -> bool:
     """Whether rounds are longer than the link needs, to save money."""
-    return fitting(timing).period > fitting(timing._replace(thrift=Thrift())).period
+    return shortest_rounds(timing).period > shortest_rounds(timing._replace(cost_saving=CostSaving())).period
 
 
 def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettings:
@@ -107,11 +107,11 @@ def adapted(rounds: RoundSettings, timing: Timing, worst: Timing) -> RoundSettin
 
     Otherwise returns ``rounds`` unchanged.
     """
-    is_too_short = fitting(timing, SCANT).period > rounds.period or _delay(timing, rounds.period, 100) > rounds.delay
+    is_too_short = shortest_rounds(timing, SCANT).period > rounds.period or _delay(timing, rounds.period, 100) > rounds.delay
     if is_too_short:
-        return fitting(timing)
-    is_too_long = fitting(worst, AMPLE).period < rounds.period or _delay(worst, rounds.period, AMPLE) < rounds.delay
-    return fitting(timing) if is_too_long else rounds
+        return shortest_rounds(timing)
+    is_too_long = shortest_rounds(worst, AMPLE).period < rounds.period or _delay(worst, rounds.period, AMPLE) < rounds.delay
+    return shortest_rounds(timing) if is_too_long else rounds
 
 
 def _delay(timing: Timing, period: int, leeway: int) -> int:
@@ -133,14 +133,15 @@ def waiting_for_gradients(exchange: int, step: int, gradient_bytes: int) -> int:
     return max(exchange * min(BUCKET, gradient_bytes) // gradient_bytes, exchange - step // 2)
 
 
-def suits_gradients(waiting: int, step: int, fastest_step: int, has_them: bool = False) -> bool:
-    """Whether to average gradients, with so much ``waiting`` in a step. Workers that do so already (``has_them``) accept more."""
-    if has_them:
-        return 100 * waiting <= 2 * BEARABLE * step and 100 * fastest_step >= (2 * SIMILAR_SPEED - 100) * step
-    return 100 * waiting <= BEARABLE * step and 100 * fastest_step >= SIMILAR_SPEED * step
+def suits_gradients(waiting: int, step: int, fastest_step: int, is_averaging: bool = False) -> bool:
+    """Whether to average gradients, with so much ``waiting`` in a step. Workers that do so already (``is_averaging``) accept
+    more."""
+    if is_averaging:
+        return 100 * waiting <= 2 * MOST_WAITING_PERCENT * step and 100 * fastest_step >= (2 * SIMILAR_SPEED - 100) * step
+    return 100 * waiting <= MOST_WAITING_PERCENT * step and 100 * fastest_step >= SIMILAR_SPEED * step
 
 
-class Load(NamedTuple):
+class LinkLoad(NamedTuple):
     """The bytes that the link has to carry: for one fragment's exchange, and for all gradients."""
 
     fragments: int
@@ -148,18 +149,20 @@ class Load(NamedTuple):
     gradient_bytes: int
     num_workers: int
     elastic: bool
-    thrift: Thrift = Thrift()
+    cost_saving: CostSaving = CostSaving()
 
     @classmethod
     def of(
-        cls, layout: Layout, entry_bytes: int, num_workers: int, elastic: bool = False, thrift: Thrift | None = None
-    ) -> "Load":
+        cls, layout: Layout, entry_bytes: int, num_workers: int, elastic: bool = False, cost_saving: CostSaving | None = None
+    ) -> "LinkLoad":
         """Counts the bytes for a model of any size, without needing its memory."""
         mean = CompressedMean(ThinLinkConfig(fragments=FRAGMENTS))
         size = 2 if elastic else num_workers  # through a store, a payload is sent once
         parts = [fragment.layout.units for fragment in equal_fragments(layout, FRAGMENTS, SHORTEST_ROUND)]
         round_bytes = sum(mean.exchange_for(units, size).wire_bytes(units, size) for units in parts)
-        return cls(len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, thrift or Thrift())
+        return cls(
+            len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, cost_saving or CostSaving()
+        )
 
     def exchange_time(self, link: LinkSpeed) -> int:
         """Returns how long the exchange of one fragment takes."""
@@ -172,7 +175,7 @@ class Load(NamedTuple):
 
 
 def decide(
-    load: Load, link: LinkSpeed, step: int, fastest_step: int, may_average_gradients: bool = True, late: int = 0
+    load: LinkLoad, link: LinkSpeed, step: int, fastest_step: int, may_average_gradients: bool = True, late: int = 0
 ) -> RoundSettings | None:
     """Returns the rounds of ``thin_link`` that suit a link, or None if workers should average gradients in every step.
 
@@ -180,4 +183,6 @@ def decide(
     """
     if may_average_gradients and suits_gradients(load.waiting(link, step), step, fastest_step):
         return None
-    return fitting(Timing(step, load.exchange_time(link), link.latency, load.elastic, load.fragments, late, load.thrift))
+    return shortest_rounds(
+        Timing(step, load.exchange_time(link), link.latency, load.elastic, load.fragments, late, load.cost_saving)
+    )

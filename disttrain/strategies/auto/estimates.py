@@ -5,7 +5,7 @@ import statistics
 import torch
 from torch import Tensor
 
-from disttrain.strategies.auto.decision import AMPLE, Load
+from disttrain.strategies.auto.decision import AMPLE, LinkLoad
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures
 from disttrain.worlds.world import CPU
 
@@ -25,7 +25,7 @@ class SpeedEstimates:
     the step is set too. Set ``load`` before reading any estimate. Only the training loop's thread uses this class.
     """
 
-    load: Load
+    load: LinkLoad
 
     def __init__(self, link: LinkSpeed | None, step: int | None) -> None:
         self._given_link, self._given_step = link, step

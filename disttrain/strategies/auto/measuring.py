@@ -49,7 +49,7 @@ class Measures(NamedTuple):
     """The number of different fingerprints."""
 
 
-def summed_up(rows: Tensor) -> Measures:
+def summarize_reports(rows: Tensor) -> Measures:
     """Returns the measures for the workers' reports ``[workers, k]``."""
     reports = [Report(*row) for row in rows.tolist()]
     steps = [each.step for each in reports if each.step] or [0]
@@ -75,8 +75,8 @@ class Reporter:
     so the next exchange takes only what the link and the compression take. For that reason, reports travel on the lane of the
     exchanges.
 
-    Threads: :meth:`meet` and :meth:`end_exchange` run in jobs on the lane, and the other methods in the training loop's thread.
-    The two threads share only a few integers, without a lock. A race can lose a measurement, which a report then gives as
+    Threads: :meth:`gather_reports` and :meth:`end_exchange` run in jobs on the lane, and the other methods in the training loop's
+    thread. The two threads share only a few integers, without a lock. A race can lose a measurement, which a report then gives as
     unknown.
     """
 
@@ -104,7 +104,7 @@ class Reporter:
         step, waiting, work = (sum(column) // len(kept) for column in zip(*kept, strict=True))
         return Report(step, waiting, exchange, self._latency, work)
 
-    def meet(self, lane: World, reports: Tensor) -> Tensor:
+    def gather_reports(self, lane: World, reports: Tensor) -> Tensor:
         """Runs on the lane: gathers all workers' reports ``[workers, k]``, and takes the time of that as the latency."""
         start = self._timer.now()
         everybodys = lane.gather(reports)[0]

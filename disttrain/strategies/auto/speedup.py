@@ -89,14 +89,14 @@ class Speedup(NamedTuple):
         return f"this will probably not beat one machine alone: {estimate}"
 
 
-class OneMore(NamedTuple):
+class ExtraWorkerGain(NamedTuple):
     """The speedup from adding one worker, which has the others' mean speed and batch, while the rounds stay the same."""
 
     num_workers: int
     gain: float
 
     @classmethod
-    def beside(cls, num_workers: int, speed: float, period: int, optimizer: str, steps: int | None) -> "OneMore":
+    def of(cls, num_workers: int, speed: float, period: int, optimizer: str, steps: int | None) -> "ExtraWorkerGain":
         speeds = speed, speed * (num_workers + 1) / num_workers
         now, then = (speedup_of_rounds(each, 1.0, period, 0.0, optimizer, steps).speedup for each in speeds)
         return cls(num_workers, then / now)

@@ -27,16 +27,16 @@ from disttrain.strategies.auto.announcements import ChoiceAnnouncer, Chosen
 from disttrain.strategies.auto.decision import (
     FRAGMENTS,
     SHORTEST_ROUND,
-    Load,
+    CostSaving,
+    LinkLoad,
     RoundSettings,
-    Thrift,
     Timing,
     adapted,
     decide,
     suits_gradients,
 )
 from disttrain.strategies.auto.estimates import SpeedEstimates
-from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summed_up
+from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summarize_reports
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.base import StrategyConfig, strategies
 from disttrain.strategies.local_updates.engine import Arrival
@@ -57,7 +57,7 @@ LOCAL_NETWORK = 125_000_000
 """The bytes per second from which the GPUs may have a faster interconnect than the hosts' network."""
 
 
-class Way(IntEnum):
+class ExchangeMode(IntEnum):
     """The mode in which workers communicate: local rounds, or gradients in every step."""
 
     UNDECIDED = 0
@@ -69,7 +69,7 @@ class Choice(NamedTuple):
     """The present mode, and the steps at which workers measure again. It is equal on all workers.
 
     Attributes:
-        way: a :class:`Way`.
+        way: a :class:`ExchangeMode`.
         since: the step of the last choice.
         probe_at: the step in which workers choose next, after probing the link if necessary.
         report_from: the first step in which the next reports may be sent.
@@ -78,7 +78,7 @@ class Choice(NamedTuple):
         late: the steps that are added to the delay for a slow worker.
     """
 
-    way: int = Way.UNDECIDED
+    mode: int = ExchangeMode.UNDECIDED
     since: int = 0
     probe_at: int = FIRST_STEPS
     report_from: int = 0
@@ -87,18 +87,20 @@ class Choice(NamedTuple):
     late: int = 0
 
     def probes_in(self, step: int) -> bool:
-        return step >= self.probe_at if self.way == Way.UNDECIDED else step == self.probe_at
+        return step >= self.probe_at if self.mode == ExchangeMode.UNDECIDED else step == self.probe_at
 
     def reports_in(self, step: int) -> bool:
-        return self.way != Way.UNDECIDED and step >= self.report_from and step > self.read_at and not self.probes_in(step)
+        return (
+            self.mode != ExchangeMode.UNDECIDED and step >= self.report_from and step > self.read_at and not self.probes_in(step)
+        )
 
 
 class Auto(ThinLink):
     """The strategy ``auto``: a ``thin_link`` that changes its own period and delay, or replaces rounds by averaged gradients.
 
-    Threads: :meth:`average`, ``Reporter.meet`` and the probe of the link run as jobs on the lane. All other methods run in the
-    training loop's thread, and so does the second probe, over the GPUs' interconnect. Workers decide only by gathered reports, so
-    all of them make the same change in the same tick.
+    Threads: :meth:`average`, ``Reporter.gather_reports`` and the probe of the link run as jobs on the lane. All other methods run
+    in the training loop's thread, and so does the second probe, over the GPUs' interconnect. Workers decide only by gathered
+    reports, so all of them make the same change in the same tick.
     """
 
     may_retime = True
@@ -124,10 +126,10 @@ class Auto(ThinLink):
         self.averages_gradients = self.context.may_average_gradients and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
         self._reporter = Reporter(self.context.step_timer)
-        thrift = Thrift.for_a_bucket(self.context.total_steps) if world.bills_requests else None
-        self._estimates.load = Load.of(self.whole_layout, x.element_size(), world.size, world.elastic, thrift)
+        cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else None
+        self._estimates.load = LinkLoad.of(self.whole_layout, x.element_size(), world.size, world.elastic, cost_saving)
         if self._is_alone:
-            self._update_choice(way=Way.GRADIENTS, probe_at=0, workers=1)
+            self._update_choice(mode=ExchangeMode.GRADIENTS, probe_at=0, workers=1)
 
     def follow(self, optimizer: Optimizer) -> None:
         if not self._is_alone:
@@ -155,15 +157,15 @@ class Auto(ThinLink):
 
     @property
     def gradients_due(self) -> bool:
-        return self.averages_gradients and self.choice.way == Way.GRADIENTS
+        return self.averages_gradients and self.choice.mode == ExchangeMode.GRADIENTS
 
     @property
     def exchange_due(self) -> bool:
         """Whether an exchange may start in this step. With gradients that is always so: workers wait in every step anyway."""
         choice = self.choice
-        if choice.way == Way.GRADIENTS or choice.probes_in(self.steps + 1):
+        if choice.mode == ExchangeMode.GRADIENTS or choice.probes_in(self.steps + 1):
             return True
-        return choice.way == Way.ROUNDS and super().exchange_due
+        return choice.mode == ExchangeMode.ROUNDS and super().exchange_due
 
     def before_step(self) -> bool:
         if self.gradients_due and self.steps == self.choice.since:  # not earlier: the driver moves copies of the weights in it
@@ -187,14 +189,14 @@ class Auto(ThinLink):
         if self.backlog is None:
             self._end_timed_step()
         choice, step = self.choice, self.steps + 1
-        if self.backlog is not None and choice.way == Way.UNDECIDED and step + 1 == choice.probe_at:
+        if self.backlog is not None and choice.mode == ExchangeMode.UNDECIDED and step + 1 == choice.probe_at:
             self._reports.post(0, self._start_reports())  # a step early, so that the choice need not wait for it
             self._update_choice(read_at=step + 1)
         if choice.reports_in(step) and self.exchange_due:
             self._reports.post(0, self._start_reports())
             pause = min(self.period, max(SHORTEST_ROUND, step - choice.since))  # early reports soon correct a probe's error
             self._update_choice(report_from=step + pause * self._estimates.is_link_known, read_at=step + self.delay)
-        if choice.way == Way.ROUNDS:
+        if choice.mode == ExchangeMode.ROUNDS:
             super().after_step()
         else:
             self._steps += 1
@@ -203,7 +205,7 @@ class Auto(ThinLink):
         elif step == self.choice.read_at and (report := self._reports.take(0)) is not None:
             self._adapt(Measures(*report[0].tolist()))
             self._announcer.announce_if_workers_changed(self._chosen)
-        if self.choice.way != Way.UNDECIDED and not self._announcer.has_announced:
+        if self.choice.mode != ExchangeMode.UNDECIDED and not self._announcer.has_announced:
             self._announce("goes on with")
         if self.backlog is None:
             self._reporter.begin_step()
@@ -221,7 +223,7 @@ class Auto(ThinLink):
     # --- measurements ------------------------------------------------------------------------------------------------
 
     def _start_reports(self) -> InFlight:
-        return self.lane.start(self._reporter.meet, self.lane, self._own_reports())
+        return self.lane.start(self._reporter.gather_reports, self.lane, self._own_reports())
 
     def _own_reports(self) -> Tensor:
         """Returns this process's reports ``[L, k]``.
@@ -238,7 +240,7 @@ class Auto(ThinLink):
 
     def _timing(self, measures: Measures) -> Timing:
         times = measures.step, measures.exchange, measures.latency
-        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._estimates.load.thrift)
+        return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._estimates.load.cost_saving)
 
     def _decide(self, link: LinkSpeed) -> RoundSettings | None:
         """Returns the rounds that suit a link, or None for gradients.
@@ -247,15 +249,15 @@ class Auto(ThinLink):
         """
         measures, choice = self._estimates.measures, self.choice
         is_possible = self.averages_gradients and not self._has_skips and measures.fingerprints == 1
-        may_begin = is_possible and choice.way != Way.GRADIENTS
+        may_begin = is_possible and choice.mode != ExchangeMode.GRADIENTS
         return decide(self._estimates.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
 
     # --- choosing ----------------------------------------------------------------------------------------------------
 
     def _choose(self) -> None:
         """Changes to the mode that suits the link. If the link is probed, all workers wait meanwhile."""
-        before, report = self.choice.way, self._reports.take(0)
-        if before == Way.UNDECIDED:
+        before, report = self.choice.mode, self._reports.take(0)
+        if before == ExchangeMode.UNDECIDED:
             first = _summary(self._start_reports()) if report is None else report
             self._estimates.assume(**Measures(*first[0].tolist())._asdict())
             if not self._estimates.measures.step:  # the run was resumed just now
@@ -268,16 +270,16 @@ class Auto(ThinLink):
         rounds = self._decide(self._estimates.link)
         if rounds is None:
             self._begin_gradients()
-        elif before != Way.ROUNDS:
+        elif before != ExchangeMode.ROUNDS:
             self._begin_rounds(rounds)
-        if self.choice.way != before:
-            self._announce("has chosen" if before == Way.UNDECIDED else "changes to")
+        if self.choice.mode != before:
+            self._announce("has chosen" if before == ExchangeMode.UNDECIDED else "changes to")
 
     def _probe(self) -> LinkSpeed:
         load = self._estimates.load
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link = LinkSpeed(*self.lane.start(self.lane.once, lambda lane: probe(lane, self.context.step_timer, enough)).take())
-        may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.way != Way.GRADIENTS
+        may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.mode != ExchangeMode.GRADIENTS
         if may_be_faster and self.averages_gradients and self._decide(link) is not None:
             return probe(self.world, self.context.step_timer, enough, self.x.device)  # over the gradients' backend
         return link
@@ -287,17 +289,17 @@ class Auto(ThinLink):
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
         self._estimates.assume(waiting=self._estimates.load.waiting(self._estimates.link, self._estimates.measures.step))
-        self._update_choice(way=Way.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
+        self._update_choice(mode=ExchangeMode.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
 
     def _begin_rounds(self, rounds: RoundSettings) -> None:
-        if self.choice.way == Way.GRADIENTS:
+        if self.choice.mode == ExchangeMode.GRADIENTS:
             self._broadcast_weights()
             self.restart(self.x[:1])
         self._estimates.assume(
             exchange=self._estimates.load.exchange_time(self._estimates.link), latency=self._estimates.link.latency
         )
         self.retime(*rounds, anew=True)
-        self._update_choice(way=Way.ROUNDS)
+        self._update_choice(mode=ExchangeMode.ROUNDS)
 
     def _broadcast_weights(self) -> None:
         """Gives all workers worker 0's weights. Different processors round differently, so even replicas drift apart."""
@@ -307,13 +309,13 @@ class Auto(ThinLink):
         """Reads the latest reports. Changes the period and delay if needed, or schedules another probe."""
         was_link_known = self._estimates.is_link_known
         self._estimates.add_report(latest)
-        if self.choice.way == Way.ROUNDS:
+        if self.choice.mode == ExchangeMode.ROUNDS:
             self._adapt_rounds(is_the_first_measurement=not was_link_known)
         elif self.averages_gradients:
             if latest.fingerprints > 1:
                 self._broadcast_weights()
             now = self._estimates.measures
-            suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, has_them=True)
+            suits = not self.settings.adapts or suits_gradients(now.waiting, now.step, now.fastest_step, is_averaging=True)
             if self._has_skips or not suits:
                 self._update_choice(probe_at=self.steps + 1)
 
@@ -339,7 +341,7 @@ class Auto(ThinLink):
 
     @property
     def _chosen(self) -> Chosen:
-        rounds = RoundSettings(self.period, self.delay) if self.choice.way == Way.ROUNDS else None
+        rounds = RoundSettings(self.period, self.delay) if self.choice.mode == ExchangeMode.ROUNDS else None
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
         return Chosen(rounds, self._timing(self._estimates.measures), optimizer, self._step_kind, bool(self._refines))
 
@@ -364,23 +366,23 @@ class Auto(ThinLink):
 
     @property
     def metrics(self) -> dict[str, float]:
-        way = self.choice.way
-        rounds = RoundSettings(self.period, self.delay) if way == Way.ROUNDS else RoundSettings(1, 0)
-        return super().metrics | ({} if way == Way.UNDECIDED else rounds._asdict())
+        mode = self.choice.mode
+        rounds = RoundSettings(self.period, self.delay) if mode == ExchangeMode.ROUNDS else RoundSettings(1, 0)
+        return super().metrics | ({} if mode == ExchangeMode.UNDECIDED else rounds._asdict())
 
     # --- results and state -------------------------------------------------------------------------------------------
 
     @property
     def lag(self) -> int:
-        way = self.choice.way
-        return super().lag if way == Way.ROUNDS else counted_steps(self) * (way == Way.UNDECIDED)
+        mode = self.choice.mode
+        return super().lag if mode == ExchangeMode.ROUNDS else counted_steps(self) * (mode == ExchangeMode.UNDECIDED)
 
     def evaluation(self) -> Tensor:
-        return self.x[:1] if self.choice.way == Way.GRADIENTS else super().evaluation()
+        return self.x[:1] if self.choice.mode == ExchangeMode.GRADIENTS else super().evaluation()
 
     def finish(self) -> Tensor:
         self._reports.discard()
-        if self.choice.way != Way.GRADIENTS:
+        if self.choice.mode != ExchangeMode.GRADIENTS:
             return super().finish()
         self._broadcast_weights()
         return self.evaluation()
@@ -396,7 +398,7 @@ class Auto(ThinLink):
 
 
 def _summary(reports: InFlight) -> Tensor:
-    return torch.tensor([summed_up(reports.take())], device=CPU)
+    return torch.tensor([summarize_reports(reports.take())], device=CPU)
 
 
 @strategies.register

@@ -29,7 +29,7 @@ from disttrain.strategies.gossip.communication import (
     squared_length,
 )
 from disttrain.strategies.groups import Groups
-from disttrain.strategies.needs import Facility, Need
+from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.strategies.topology import (
     BaseGraphConfig,
@@ -65,7 +65,7 @@ class Flows(NamedTuple):
 class Gossip(InRounds):
     """The base of gossip strategies. A subclass defines :meth:`combine`, usually by :meth:`start` and :meth:`land`.
 
-    Threads: :meth:`_flows`, :meth:`_flows_called_for` and :meth:`_merged` run as jobs on the lane, and so do their helpers
+    Threads: :meth:`_flows`, :meth:`_triggered_flows` and :meth:`_merged` run as jobs on the lane, and so do their helpers
     :meth:`flows` and :meth:`_own_part`. A job returns the flows, and never changes the parameters. :meth:`mixing_after` and
     :meth:`build_topology` change no state, because in an elastic run both threads call them. All other methods run in the
     training loop's thread.
@@ -160,7 +160,7 @@ class Gossip(InRounds):
         mixing = in_sites(mixing, self.group_size) if self.group_size > 1 else mixing
         if self.trigger is None:
             return self.lane.start(self._flows, x, mixing, self.steps, self._describe())
-        return self.lane.start(self._flows_called_for, x, mixing, self.trigger, self.trigger.known)
+        return self.lane.start(self._triggered_flows, x, mixing, self.trigger, self.trigger.known)
 
     def land(self, flight: InFlight) -> Tensor:
         """Waits for an exchange, and returns its flows ``[L, c·d]``, which the caller adds."""
@@ -191,7 +191,7 @@ class Gossip(InRounds):
         models, weights, attendance = self._peers.receive(part, header, mixing, among)
         return Flows(*self.flows(part, models, weights), attendance)
 
-    def _flows_called_for(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
+    def _triggered_flows(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
         """Runs on the lane: like :meth:`_flows`, but only pairs that the ``trigger`` finds far apart exchange models."""
         own = x[:, : self.layout.d]
         estimate = trigger.estimate(own, known, self.topology.size, self.lane.over_parts)
@@ -327,12 +327,12 @@ class GossipConfig(StrategyConfig):
     def needs(self) -> Iterator[Need]:
         name = f"name={self.name}"
         if self.why_not_elastic:
-            yield Need(Facility.FIXED_MEMBERS, name, self.why_not_elastic, "take dpsgd")
+            yield Need(Capability.FIXED_MEMBERS, name, self.why_not_elastic, "take dpsgd")
         if self.communication.trigger() is not None:
-            yield Need(Facility.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
-        yield Need(Facility.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
+            yield Need(Capability.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
+        yield Need(Capability.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
         if not self.supports_sharding:
-            yield Need(Facility.WHOLE_MODEL, name, cure="take dpsgd")
+            yield Need(Capability.WHOLE_MODEL, name, cure="take dpsgd")
 
     def check_elastic(self) -> None:
         super().check_elastic()

@@ -10,7 +10,7 @@ from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.groups import check_division, needs_of_groups
 from disttrain.strategies.local_updates.outer_step import OuterStep
-from disttrain.strategies.needs import Facility, Need, needs_of_compression
+from disttrain.strategies.needs import Capability, Need, needs_of_compression
 
 
 class Landing(NamedTuple):
@@ -83,12 +83,12 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
 
     def needs(self) -> Iterator[Need]:
         yield from needs_of_groups(self.group_size, self.inner)
-        for facility in (Facility.FIXED_MEMBERS, Facility.WHOLE_MODEL):
+        for facility in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
             if self.warmup_steps:
                 yield Need(facility, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
         yield from needs_of_compression(self)
         if not getattr(self.build(), "is_separable", False):
-            yield Need(Facility.WHOLE_MODEL, f"name={self.name}")
+            yield Need(Capability.WHOLE_MODEL, f"name={self.name}")
 
     def check_steps(self, steps: int) -> None:
         if steps < self.warmup_steps + self.period:

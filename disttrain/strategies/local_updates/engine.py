@@ -75,7 +75,7 @@ class LocalUpdates(HasBlocks, InRounds):
     is_separable = False
     """Whether the method supports sharded workers: each process runs it on some parameters, with the same overall result."""
     groups: Groups | None = None
-    home: torch.device | None = None
+    state_device: torch.device | None = None
     """The device of the anchor, of all other state, and of the exchanges. With None, it is the parameters' device."""
 
     def __init__(self, config: LocalUpdatesConfig) -> None:
@@ -97,7 +97,7 @@ class LocalUpdates(HasBlocks, InRounds):
         if self.group_size > 1 and self.groups is None:  # under inner=fsdp, the driver has set its own subclass
             self.groups = Groups(world, self.group_size)
         self.dtype = torch.promote_types(x.dtype, torch.float32)
-        self.anchor = x[:1].to(self.home or x.device, self.dtype, copy=True)
+        self.anchor = x[:1].to(self.state_device or x.device, self.dtype, copy=True)
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
         between = world if self.groups is None else self.groups.between()
@@ -374,10 +374,10 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def shared(self) -> dict[str, Tensor]:
-        return self._of_the_rows if self.part.has_all_rows else {}
+        return self._common_state if self.part.has_all_rows else {}
 
     @property
-    def _of_the_rows(self) -> dict[str, Tensor]:
+    def _common_state(self) -> dict[str, Tensor]:
         """The state that is equal on all workers, or under ``inner=fsdp`` on all workers that hold the same rows."""
         states = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.shared.items()}
@@ -386,7 +386,7 @@ class LocalUpdates(HasBlocks, InRounds):
     @property
     def local(self) -> dict[str, Tensor]:
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.local.items()}
-        return feedback | ({} if self.part.has_all_rows else self._of_the_rows)
+        return feedback | ({} if self.part.has_all_rows else self._common_state)
 
     @property
     def blocks(self) -> dict[str, Blocks]:

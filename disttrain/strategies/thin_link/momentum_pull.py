@@ -45,5 +45,5 @@ class MomentumPull:
                 unit, inside = here[whole.name]
                 deltas[parameter] = unit.of(sent[row]), inside.of(mean[0])
         self.optimizer.pull_momentum(
-            self._part.at_their_momenta(deltas, fragment, self.optimizer.owners, names), share, first_rows
+            self._part.to_momentum_owners(deltas, fragment, self.optimizer.owners, names), share, first_rows
         )

@@ -36,12 +36,12 @@ class Refiner:
     """Refines the optimizers' changes of the live parameters ``x [L, d]``. Any other change must be made to ``start`` too.
 
     Attributes:
-        start: ``[L, d]`` on the device ``home``: the parameters without the steps that are not refined yet.
+        start: ``[L, d]`` on the device ``state_device``: the parameters without the steps that are not refined yet.
     """
 
-    def __init__(self, x: Tensor, home: torch.device, model_entries: int) -> None:
+    def __init__(self, x: Tensor, state_device: torch.device, model_entries: int) -> None:
         self._x, self._model_entries = x, model_entries
-        self.start = x.to(home, copy=True)
+        self.start = x.to(state_device, copy=True)
 
     @torch.no_grad()
     def refine(self, fragment: Fragment, row: int) -> None:

@@ -41,7 +41,7 @@ from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, Loc
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
-from disttrain.strategies.roles import TrainsOn
+from disttrain.strategies.roles import ToleratesLateRounds
 from disttrain.strategies.thin_link import defaults, refined_steps
 from disttrain.strategies.thin_link.late_rounds import LateRounds
 from disttrain.strategies.thin_link.momentum_pull import MomentumPull
@@ -63,7 +63,7 @@ LONG = 0.0
 """A sentinel for the number of senders. It marks an exchange with a long delta, which gets a plain outer step."""
 
 
-class ThinLink(TrainsOn, LocalUpdates):
+class ThinLink(ToleratesLateRounds, LocalUpdates):
     """The strategy ``thin_link``. It adds `late_rounds.py`, `refined_steps.py` and `momentum_pull.py` to the engine.
 
     All methods of this class run in the training loop's thread. Only the inherited :meth:`average` runs on the lane.
@@ -90,7 +90,7 @@ class ThinLink(TrainsOn, LocalUpdates):
         has_momentum = self.config.leaves_outer_step_open or self.config.outer_momentum > 0
         needed = state_bytes(has_momentum, CompressedMean.copies_of_errors(world) > 1, self.config.refines_steps)
         offload = is_short_of_memory(x, needed) if self.config.offload is None else self.config.offload
-        self.home = CPU if offload and x.device != CPU else None
+        self.state_device = CPU if offload and x.device != CPU else None
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
         self._pulls: list[MomentumPull] = []
         self._run_has_pull = False  # whether the run's first worker pulls; that decides everybody's outer step
@@ -381,7 +381,7 @@ class ThinLink(TrainsOn, LocalUpdates):
     @property
     def _offload_note(self) -> str:
         why = "" if self.config.offload else ", for the GPU would be short of it"
-        return "" if self.home is None else f"its state is in the host's memory{why}"
+        return "" if self.state_device is None else f"its state is in the host's memory{why}"
 
     @property
     def warning(self) -> str:

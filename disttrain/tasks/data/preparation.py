@@ -132,7 +132,7 @@ SAVE_SECONDS = 2.0
 """Interval between saves of the progress: a killed preparation loses no more work than this."""
 
 
-class Bookmark(Config):
+class PreparationProgress(Config):
     """The progress of a preparation, from which it can be resumed."""
 
     file: int = 0
@@ -152,7 +152,7 @@ class Writer:
     """
 
     def __init__(self, folder: Path, plan: dict[str, Any], encoder: Encoder) -> None:
-        self._folder, self._encoder, self.progress = folder, encoder, Bookmark()
+        self._folder, self._encoder, self.progress = folder, encoder, PreparationProgress()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             for name in (RECIPE, PROGRESS, MANIFEST):
@@ -188,14 +188,16 @@ class Writer:
             self._tokens.write(np.ascontiguousarray(each, dtype=self._encoder.dtype).data)
         written = self.progress.num_tokens + sum(map(len, tokens))
         file = self.progress.file
-        self.progress = Bookmark(file=file, place=place, num_tokens=written, input_bytes=input_bytes, notes=deepcopy(notes))
+        self.progress = PreparationProgress(
+            file=file, place=place, num_tokens=written, input_bytes=input_bytes, notes=deepcopy(notes)
+        )
         if time.monotonic() - self._saved > SAVE_SECONDS:
             self.save()
 
     def end_file(self, input_bytes: int) -> None:
         num_tokens = self.progress.num_tokens
         self._ends.write(np.array([num_tokens], dtype="<i8").tobytes())
-        self.progress = Bookmark(
+        self.progress = PreparationProgress(
             file=self.progress.file + 1, num_tokens=num_tokens, input_bytes=input_bytes, notes=self.progress.notes
         )
 
@@ -222,7 +224,7 @@ class Writer:
         write_atomically(self._folder / MANIFEST, json.dumps(versions.TOKENS.stamp | manifest.model_dump()))
 
 
-def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Bookmark:
+def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> PreparationProgress:
     """Returns the progress in a folder that was begun; refuses one that cannot be continued with ``plan``."""
     path = folder / RECIPE
     try:
@@ -237,9 +239,9 @@ def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> Bookmark:
     return progress
 
 
-def _read_progress(path: Path) -> Bookmark:
+def _read_progress(path: Path) -> PreparationProgress:
     try:
-        return Bookmark.model_validate_json(path.read_text()) if path.exists() else Bookmark()
+        return PreparationProgress.model_validate_json(path.read_text()) if path.exists() else PreparationProgress()
     except ValueError:
         raise UserError(f"{path} is damaged: remove {path.parent} and begin again") from None
 

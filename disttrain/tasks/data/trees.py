@@ -32,7 +32,7 @@ NO_ID = ("", "none", "null", "nan")
 """The ways in which tables write that a message has no parent."""
 
 
-class Thread(NamedTuple):
+class MessagePath(NamedTuple):
     """The messages from the root of a conversation down to one message."""
 
     turns: Turns
@@ -41,9 +41,9 @@ class Thread(NamedTuple):
     fault: str | None = None
     """The reason why the path cannot be learned."""
 
-    def then(self, other: "Thread") -> "Thread":
+    def then(self, other: "MessagePath") -> "MessagePath":
         columns = self.columns if self.turns else self.columns | other.columns
-        return Thread(self.turns + other.turns, columns, self.fault or other.fault)
+        return MessagePath(self.turns + other.turns, columns, self.fault or other.fault)
 
 
 class MessageLink(NamedTuple):
@@ -51,7 +51,7 @@ class MessageLink(NamedTuple):
 
     place: str
     parent: str | None
-    message: Thread
+    message: MessagePath
 
 
 class MessageLinks(NamedTuple):
@@ -76,7 +76,7 @@ class Trees:
 
     def answers(self, row: FileRow) -> Iterator[FileRow]:
         """Yields a row for each answer in a row that :func:`holds_messages`. Notes the messages that are not learned."""
-        start = Thread([], _other_columns(row))
+        start = MessagePath([], _other_columns(row))
         if (root := _tree_in(row)) is not None:
             yield from self._answers_below(start, root)
         elif thread := _thread_in(row):
@@ -92,7 +92,7 @@ class Trees:
                 f"messages: [{TURN_FORM}, …]. To learn every text whole, whoever says it, set data.name=text"
             )
 
-    def _answers_below(self, above: Thread, first: FileRow) -> Iterator[FileRow]:
+    def _answers_below(self, above: MessagePath, first: FileRow) -> Iterator[FileRow]:
         waiting = [(above, first)]
         while waiting:
             above, message = waiting.pop()
@@ -101,7 +101,7 @@ class Trees:
             thread = above.then(self._read(message))
             waiting += [(thread, reply) for reply in reversed(replies) if not self._is_a_row_too(reply, message)]
 
-    def _answer(self, above: Thread, message: FileRow, is_answered: bool) -> Iterator[FileRow]:
+    def _answer(self, above: MessagePath, message: FileRow, is_answered: bool) -> Iterator[FileRow]:
         """Yields the row of a message, if it is an answer to learn."""
         thread = above.then(self._read(message))
         is_assistants = ROLES[thread.turns[-1]["role"]] == "assistant"
@@ -115,7 +115,7 @@ class Trees:
         elif not is_answered:
             self._notes.add("message", "dropped for having no reply", message.place)
 
-    def _read(self, message: FileRow) -> Thread:
+    def _read(self, message: FileRow) -> MessagePath:
         cells = Cells(message, self._notes)
         role = _first(message, ROLE_COLUMNS)
         if _role(message) not in ROLES:
@@ -125,7 +125,7 @@ class Trees:
         text = _first(message, TEXT_COLUMNS)
         turn: Turn = {"role": _role(message), "content": "" if text is None else text}
         turn |= {column: message.get(column) for column in TURN_COLUMNS if cells.is_filled(column)}
-        return Thread([turn], _other_columns(message), exclusion_reason(cells))
+        return MessagePath([turn], _other_columns(message), exclusion_reason(cells))
 
     def _replies(self, message: FileRow) -> list[FileRow]:
         cells = Cells(message, self._notes)
@@ -138,23 +138,23 @@ class Trees:
         parents = {link.parent for link in self._links.by_id.get(_id(reply, ID_COLUMNS) or "", ())} - {None}
         return _id(parent, ID_COLUMNS) in parents
 
-    def _ancestors(self, row: FileRow) -> Thread:
+    def _ancestors(self, row: FileRow) -> MessagePath:
         """Returns the messages that lead to a row, by the ids of their parents."""
-        path: dict[str, Thread] = {}
+        path: dict[str, MessagePath] = {}
         parent = _id(row, PARENT_COLUMNS)
         while parent is not None:
             if parent in path:
                 raise ValueError(f"{row.place}: the parents of this message form a circle at {parent[:40]}: the first message "
                                  "of a conversation must have an empty parent_id")  # fmt: skip
             if parent not in self._links.by_id:
-                return Thread([], {}, "a parent_id in the conversation is the message_id of no row in the same file")
+                return MessagePath([], {}, "a parent_id in the conversation is the message_id of no row in the same file")
             link, *others = self._links.by_id[parent]
             if others:
                 raise ValueError(f"{link.place} and {others[0].place} have the same id, {parent[:40]}, which {row.place} needs "
                                  "as a parent: give each message of a file its own message_id")  # fmt: skip
             path[parent] = link.message
             parent = link.parent
-        return reduce(Thread.then, reversed(path.values()), Thread([], {}))
+        return reduce(MessagePath.then, reversed(path.values()), MessagePath([], {}))
 
     @cached_property
     def _links(self) -> MessageLinks:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError, did_you_mean, needs_extra
-from disttrain.core.frozen_base import base_of, mark_base, plain_name
+from disttrain.core.frozen_base import base_of, mark_base, name_without_peft
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.weights import adopt_tensors, read_base_hash, read_weights
 from disttrain.tasks import huggingface_files
@@ -29,12 +29,12 @@ from disttrain.tasks.models.pretrained import (
     PretrainedConfig,
     Revision,
     blamed_on,
-    described_in,
+    config_folder,
     named,
     read_settings,
     stored_dtypes,
-    stored_in,
     weight_files,
+    weights_folder,
 )
 from disttrain.tasks.models.saving import save, transformers as _transformers, without_progress_bars as _without_progress_bars
 from disttrain.tasks.models.transformers_layout import Weights
@@ -80,7 +80,7 @@ class HuggingFaceConfig(PretrainedConfig):
     def sources(self) -> list[huggingface_files.Source]:
         """The location of the model; or those of an adapter and of its base."""
         own = super().sources
-        if not own or not ((folder := described_in(own[0])) / ADAPTER_SETTINGS).is_file():
+        if not own or not ((folder := config_folder(own[0])) / ADAPTER_SETTINGS).is_file():
             return own
         saved = adapters.adapter_settings(folder, self.lora)
         base = saved["base_model_name_or_path"]
@@ -113,11 +113,11 @@ class HuggingFaceConfig(PretrainedConfig):
         if self.has_4_bits:
             four_bits.check_installed()
         if sources:
-            _check_config_file(described_in(sources[-1]) / SETTINGS)
+            _check_config_file(config_folder(sources[-1]) / SETTINGS)
         if self.lora is not None and (self.lora.targets or self.lora.whole) and len(sources) < 2:
             adapters.check_names(self.lora, self._outline())
         for source in sources:
-            stored_dtypes(stored_in(source))
+            stored_dtypes(weights_folder(source))
 
     @property
     def description(self) -> str:
@@ -130,7 +130,7 @@ class HuggingFaceConfig(PretrainedConfig):
     def published_vocabulary(self) -> int | None:
         if not (sources := self.sources):
             return None
-        settings = read_settings(described_in(sources[-1]) / SETTINGS)
+        settings = read_settings(config_folder(sources[-1]) / SETTINGS)
         text = settings.get("text_config")
         size = (text if isinstance(text, dict) else settings).get("vocab_size")
         return size if isinstance(size, int) else None
@@ -180,7 +180,7 @@ class HuggingFaceConfig(PretrainedConfig):
         module.to(dtype)
         with torch.device("meta"):
             if len(sources) > 1:
-                adapters.with_described_adapter(module, described_in(sources[0]), self.lora)
+                adapters.with_described_adapter(module, config_folder(sources[0]), self.lora)
             elif self.lora is not None:
                 adapters.with_new_adapter(module, self.lora, self.train_towers)
         self._freeze_and_quantize(module, dtype)
@@ -216,7 +216,7 @@ class HuggingFaceConfig(PretrainedConfig):
             return torch.float32
         if self.lora is not None and self.lora.base_dtype != "auto":
             return torch.bfloat16 if self.lora.base_dtype == "bfloat16" else torch.float32
-        lossless = bool(sources) and stored_dtypes(stored_in(sources[-1])) == {"BF16"}
+        lossless = bool(sources) and stored_dtypes(weights_folder(sources[-1])) == {"BF16"}
         return torch.bfloat16 if lossless and _computes_in_bfloat16(device) else torch.float32
 
     def _assemble(self, task: TokenTask, dtype: torch.dtype) -> tuple[Any, Any]:
@@ -228,7 +228,7 @@ class HuggingFaceConfig(PretrainedConfig):
         load = self._load_to_quantize if self.has_4_bits else self._module
         module, adapted, sources = load(description, dtype), None, self.sources
         if len(sources) > 1:
-            adapted = adapters.with_saved_adapter(module, stored_in(sources[0]), self.lora)
+            adapted = adapters.with_saved_adapter(module, weights_folder(sources[0]), self.lora)
         elif self.lora is not None:
             adapted = adapters.with_new_adapter(module, self.lora, self.train_towers)
         self._freeze_and_quantize(module, dtype)
@@ -247,7 +247,7 @@ class HuggingFaceConfig(PretrainedConfig):
         """Loads a model, and leaves its 16-bit linear layers as they are: memory-mapped, and so never all in memory."""
         if not self.is_pretrained:
             raise UserError(f"{four_bits.SETTING} is for pretrained weights, and this model has new ones: remove it")
-        stored = stored_dtypes(stored_in(self.sources[-1]))
+        stored = stored_dtypes(weights_folder(self.sources[-1]))
         if dtype != torch.float32 or stored not in ({"BF16"}, {"F16"}):
             return self._module(description, dtype)
         module = self._module(description, torch.bfloat16 if stored == {"BF16"} else torch.float16)
@@ -258,7 +258,7 @@ class HuggingFaceConfig(PretrainedConfig):
         if self.config is not None:
             description = _config_from({"vocab_size": vocabulary_size} | self.config)
         else:
-            transformers, folder = _transformers(), described_in(self.sources[-1])
+            transformers, folder = _transformers(), config_folder(self.sources[-1])
             _check_config_file(folder / SETTINGS)
             with blamed_on(f"path={self.path!r}"):
                 description = transformers.AutoConfig.from_pretrained(str(folder), **LOCAL)
@@ -280,7 +280,7 @@ class HuggingFaceConfig(PretrainedConfig):
             for parameter in module.parameters():  # buffers, such as rotary frequencies, keep their precision
                 parameter.data = parameter.data.to(dtype)
             return module
-        folder = stored_in(self.sources[-1])
+        folder = weights_folder(self.sources[-1])
         options = {"config": description, "dtype": dtype, "use_safetensors": True, "output_loading_info": True}
         with blamed_on(f"path={self.path!r}"), _without_progress_bars():
             module, loaded = auto.from_pretrained(str(folder), **options, **LOCAL)
@@ -317,7 +317,7 @@ class HuggingFaceConfig(PretrainedConfig):
         """Returns a dtype that gives the same values as ``wanted``. Prefers the files' dtype, which can be memory-mapped."""
         if wanted != torch.float32 or self.has_4_bits or not self.is_pretrained:
             return wanted
-        stored = stored_dtypes(stored_in(self.sources[-1]))
+        stored = stored_dtypes(weights_folder(self.sources[-1]))
         if stored == {"F16"} and len(self.sources) < 2:  # it would round what a saved adapter has trained whole
             return torch.float16
         return torch.bfloat16 if stored == {"BF16"} else wanted
@@ -338,7 +338,7 @@ class HuggingFaceConfig(PretrainedConfig):
             return 1
         outline = self._outline()
         embedding = next(name for name, p in outline.named_parameters() if p is outline.get_input_embeddings().weight)
-        return next((len(tensor) for name, tensor in weights.items() if plain_name(name) == embedding), 1)
+        return next((len(tensor) for name, tensor in weights.items() if name_without_peft(name) == embedding), 1)
 
     def _plain(self, module: Any, adapted: Any) -> Any:
         """Merges the adapters. A model described by ``config`` drops the special tokens that its type has by default."""

@@ -34,11 +34,11 @@ from disttrain.tasks.models.pretrained import (
     SETTINGS,
     PretrainedConfig,
     blamed_on,
-    described_in,
+    config_folder,
     named,
     read_settings,
-    stored_in,
     weight_files,
+    weights_folder,
 )
 from disttrain.tasks.models.transformer import (
     Decoder,
@@ -124,7 +124,7 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
         """Returns a config with the sizes of the model at ``path``. Sizes that were set otherwise are refused."""
         if self.path is None:
             return self
-        settings = read_settings(described_in(self.sources[0]) / SETTINGS)
+        settings = read_settings(config_folder(self.sources[0]) / SETTINGS)
         with blamed_on(f"path={self.path}"):
             theirs = plm_sizes(settings, NORM_EPSILON)
             described = PlmConfig(**theirs)
@@ -138,11 +138,11 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
         super().check()
         self._described()
         for source in self.sources:
-            weight_files(stored_in(source))
+            weight_files(weights_folder(source))
 
     @property
     def is_pretrained(self) -> bool:
-        return any(weight_files(stored_in(source)) for source in self.sources)
+        return any(weight_files(weights_folder(source)) for source in self.sources)
 
     @property
     def description(self) -> str:
@@ -159,7 +159,7 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
         with torch.device("meta"):
             module = Plm(sizes, described.inner_sizes())
         with blamed_on(f"path={self.path}"):
-            files = weight_files(stored_in(self.sources[0]))
+            files = weight_files(weights_folder(self.sources[0]))
             published = {name: tensor for file in files for name, tensor in read_weights(file).items()}
             load_tensors(module.to_empty(device="cpu"), plm_weights(published))
         mark_base(module, dict(module.named_parameters()))
@@ -175,7 +175,7 @@ class PlmConfig(TransformerConfig, PretrainedConfig):
             return read_weights(weights)
         module = self.outline(lambda: TokenTask(1, 1))
         with blamed_on(f"path={self.path}"):
-            files = weight_files(stored_in(self.sources[0]))
+            files = weight_files(weights_folder(self.sources[0]))
             adopt_tensors(module, plm_weights({name: each for file in files for name, each in read_weights(file).items()}))
         mark_base(module, dict(module.named_parameters()))
         adopt_tensors(module, read_weights(weights), read_base_hash(weights))

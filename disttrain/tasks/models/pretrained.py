@@ -52,7 +52,7 @@ class PretrainedConfig(ModelConfig):
     def check_bytes(self) -> None:
         if not self.is_pretrained or self.tokenizer_source is not None:
             return
-        if read_settings(described_in(self.sources[-1]) / SETTINGS).get("vocab_size") != 256:
+        if read_settings(config_folder(self.sources[-1]) / SETTINGS).get("vocab_size") != 256:
             raise UserError(f"model.path={self.path} has no tokenizer, and was not pretrained on bytes: name its tokenizer as "
                             "data.tokenizer, or set that to bytes to train on them all the same")  # fmt: skip
 
@@ -64,13 +64,13 @@ class PretrainedConfig(ModelConfig):
     @property
     def tokenizer_source(self) -> huggingface_files.Source | None:
         for source in self.sources:
-            if any((described_in(source) / name).is_file() for name in TOKENIZER_FILES):
+            if any((config_folder(source) / name).is_file() for name in TOKENIZER_FILES):
                 return source
         return None
 
     @property
     def generation_settings(self) -> dict[str, Any]:
-        files = [described_in(source) / GENERATION_SETTINGS for source in self.sources]
+        files = [config_folder(source) / GENERATION_SETTINGS for source in self.sources]
         return next((read_settings(file) for file in files if file.is_file()), {})
 
 
@@ -84,13 +84,13 @@ def _check_folder(folder: Path) -> None:
     )
 
 
-def described_in(source: huggingface_files.Source) -> Path:
+def config_folder(source: huggingface_files.Source) -> Path:
     """Returns a folder with the source's settings and tokenizer."""
     with blamed_on("path"):
         return huggingface_files.tokenizer_files(*source).folder
 
 
-def stored_in(source: huggingface_files.Source) -> Path:
+def weights_folder(source: huggingface_files.Source) -> Path:
     """Returns a folder with all files of the source. Its weights may have to be fetched."""
     with blamed_on("path"):
         return huggingface_files.model_files(*source).folder

@@ -22,7 +22,7 @@ def saved_model(path: Path) -> Path | None:
     folder = path.parent if path.is_file() else path
     folder = folder.parent if folder.name == TRAINERS_RECORDS else folder
     found = folder if _is_described(folder) else _newest_checkpoint(folder)
-    if found is None and is_trainers(folder):
+    if found is None and is_trainer_folder(folder):
         raise UserError(f"{folder} is a Trainer's folder without a model of transformers: call trainer.save_model() after "
                         "training. Under Lightning, call the model's save_pretrained(): its checkpoints are pickled")  # fmt: skip
     if found is not None and not _has_weights(found):
@@ -31,7 +31,7 @@ def saved_model(path: Path) -> Path | None:
     return found
 
 
-def is_trainers(folder: Path) -> bool:
+def is_trainer_folder(folder: Path) -> bool:
     """Whether a Trainer has written into ``folder``."""
     return any((folder / name).exists() for name in TRAINER_FILES)
 
@@ -40,7 +40,7 @@ def is_adapter(folder: Path) -> bool:
     return (folder / ADAPTER_SETTINGS).is_file()
 
 
-def other_task(folder: Path) -> str:
+def non_causal_task(folder: Path) -> str:
     """Returns the class or task of a saved model that is no causal language model; else an empty text."""
     if is_adapter(folder):
         settings = read_settings(folder / ADAPTER_SETTINGS)

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.base import UNSCORED, ClassificationTask, Task, TokenTask
-from disttrain.tasks.objectives.logits import Savings
+from disttrain.tasks.objectives.logits import LogitSavings
 
 Model: TypeAlias = Callable[[Tensor], Tensor]
 """Maps inputs to outputs: an ``nn.Module``, or a function that calls one with other parameters."""
@@ -118,11 +118,11 @@ class NextToken(LogitsObjective):
     """What counts alike if answers differ in length. tokens: each token of a worker's batch, but more on workers with shorter
     answers. answers: each answer, so the result does not depend on how a batch is divided among workers."""
     task: ClassVar = TokenTask
-    _savings: Savings = PrivateAttr(Savings())
+    _savings: LogitSavings = PrivateAttr(LogitSavings())
 
     def begin(self, module: nn.Module) -> "NextToken":
         result = self.model_copy()
-        result._savings = Savings.of(module)
+        result._savings = LogitSavings.of(module)
         return result
 
     def weight(self, targets: Tensor) -> float:

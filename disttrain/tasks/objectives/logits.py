@@ -34,7 +34,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 @dataclass(frozen=True)
-class Savings:
+class LogitSavings:
     """Describes which logits one model can skip or compute in chunks, and applies that to batches. The default saves nothing.
 
     Attributes:
@@ -48,7 +48,7 @@ class Savings:
 
     @classmethod
     @torch.no_grad()
-    def of(cls, module: nn.Module, logits_at_once: int = LOGITS_AT_ONCE) -> "Savings":
+    def of(cls, module: nn.Module, logits_at_once: int = LOGITS_AT_ONCE) -> "LogitSavings":
         """Finds the savings that a module allows, by a forward on two tokens. Under FSDP, all processes must call this.
 
         Only a module that names its output layer, as in transformers, is known to be causal. Any other module saves nothing.

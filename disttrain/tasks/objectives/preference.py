@@ -21,7 +21,7 @@ from disttrain.core.parameters import is_sharded, sha256_of
 from disttrain.recording.weights import load_weights
 from disttrain.tasks.data.base import CERTAIN, UNSCORED, PairTask
 from disttrain.tasks.objectives.base import LogitsObjective, Model, objectives, token_losses
-from disttrain.tasks.objectives.logits import LOGITS_AT_ONCE, Savings, hidden_states
+from disttrain.tasks.objectives.logits import LOGITS_AT_ONCE, LogitSavings, hidden_states
 from disttrain.tasks.objectives.preference_losses import DPO, INPO, Answers, PreferenceLoss
 from disttrain.tasks.objectives.sharded_reference import ShardedReference
 
@@ -49,7 +49,7 @@ class Preference(LogitsObjective):
     _reference: Model | None = PrivateAttr(None)
     _origin: Model | None = PrivateAttr(None)
     _sha256: str = PrivateAttr("")
-    _savings: Savings = PrivateAttr(Savings())
+    _savings: LogitSavings = PrivateAttr(LogitSavings())
 
     def check_settings(self) -> None:
         if self.robust and not self.label_smoothing:
@@ -69,15 +69,15 @@ class Preference(LogitsObjective):
             with users_mistakes(f"objective.loss.origin={self.loss.origin}: "):
                 load_weights(result._origin, Path(self.loss.origin))
             result._sha256 += _sha256_of(result._origin)
-        result._savings = Savings.of(reference, LOGITS_AT_ONCE)
+        result._savings = LogitSavings.of(reference, LOGITS_AT_ONCE)
         return result
 
     def _begin_sharded(self, module: nn.Module) -> "Preference":
         if isinstance(self.loss, INPO):
             raise UserError("objective.loss.name=inpo needs whole models, and this one is sharded: take another loss")
         reference = ShardedReference(module)
-        result, savings = self.against(reference, _sha256_of(module)), Savings.of(module, LOGITS_AT_ONCE)
-        result._savings = savings if reference.can_copy_output_layer else Savings(savings.skips_unscored)
+        result, savings = self.against(reference, _sha256_of(module)), LogitSavings.of(module, LOGITS_AT_ONCE)
+        result._savings = savings if reference.can_copy_output_layer else LogitSavings(savings.skips_unscored)
         return result
 
     def against(self, reference: Model, sha256: str = "") -> "Preference":

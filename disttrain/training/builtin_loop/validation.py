@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from disttrain.driver.balance.allocation import divide
-from disttrain.recording.summary import figures_text
+from disttrain.recording.summary import site_losses_text
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives.base import Objective
 from disttrain.training.builtin_loop.reading import to_device
@@ -28,7 +28,7 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     measured, row = _measure(session, dataset, objective, own or whole)
     if session.config.training.own_data:
         totals = sum_over_sites(session, row, measured["loss"], sum(map(len, whole)))
-        session.scores = _metrics(measured, _sum_of(session.site_rows)) if totals.isfinite().all() else {}
+        session.scores = _metrics(measured, _sum_of(session.site_validation_sums)) if totals.isfinite().all() else {}
     elif _validates_alone(session):
         totals = row[0]
     elif session.world.elastic and session.strategy.lockstep:
@@ -106,8 +106,8 @@ def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int])
 def sum_over_sites(session: Session, row: Tensor, loss: float, samples: int) -> Tensor:
     """Exchanges and prints the sites' losses on their own data. Returns the sum of the finite rows of the sites that answered.
 
-    It also updates ``session.site_rows``, which chooses the best weights and so must be comparable between validations. There, an
-    absent site counts with its last row, and a new site restarts the search for the best weights.
+    It also updates ``session.site_validation_sums``, which chooses the best weights and so must be comparable between
+    validations. There, an absent site counts with its last row, and a new site restarts the search for the best weights.
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
@@ -115,12 +115,12 @@ def sum_over_sites(session: Session, row: Tensor, loss: float, samples: int) -> 
     own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64, device="cpu")], dim=1)
     everybody = world.gather(own)[0] if session.strategy.lockstep else own
     for site, its_loss, its_samples in everybody[:, -3:].tolist():
-        account.figures[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}
+        account.site_validations[int(site)] = {"step": session.step, "loss": its_loss, "samples": int(its_samples)}
     if not session.completed:
-        validations = {int(site): account.figures[int(site)] for site in everybody[:, -3].tolist()}
-        session.display.say(f"step {session.step}: validation loss {figures_text(validations, world.label)}")
+        validations = {int(site): account.site_validations[int(site)] for site in everybody[:, -3].tolist()}
+        session.display.say(f"step {session.step}: validation loss {site_losses_text(validations, world.label)}")
     received = {int(each[-3]): each[:-3] for each in everybody if each.isfinite().all()}
-    if session.site_rows and received.keys() - session.site_rows.keys():
+    if session.site_validation_sums and received.keys() - session.site_validation_sums.keys():
         session.forget_the_best()
-    session.site_rows |= received
+    session.site_validation_sums |= received
     return _sum_of(received) if received else row[0]

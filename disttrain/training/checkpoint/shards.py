@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from disttrain.core.errors import UserError
-from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, stands_for
+from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
 from disttrain.core.parameters import as_shard, in_dtypes_of, is_sharded, shard_of
-from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.base import ShardedBase
 from disttrain.recording.weights import BASE
 from disttrain.training.checkpoint.state import (
     OTHER_MODEL,
@@ -38,7 +38,7 @@ Part = dict[str, Any]
 class CheckpointParts:
     """Writes and reads one process's part of a checkpoint. All processes of the ``site`` must make the same calls."""
 
-    def __init__(self, attached: Sharded, site: ShardGroup) -> None:
+    def __init__(self, attached: ShardedBase, site: ShardGroup) -> None:
         self._attached, self._module, self._site = attached, attached.module, site
         self._optimizer = OptimizerState(attached)
 
@@ -56,7 +56,7 @@ class CheckpointParts:
     def _capture(self) -> Part:
         self._attached.reshard()
         model, buffers = parameters_and_buffers(self._module)
-        base, state_dict = left_out(self._module), self._attached.keeper.state_dict()
+        base, state_dict = left_out(self._module), self._attached.local_optimizer.state_dict()
         return {
             "model": {name: shard for name, shard in model.items() if name not in base},
             BASE: sha256_of_base(self._module, base),
@@ -84,7 +84,7 @@ class CheckpointParts:
 
     def _read_model(self, parts: Sequence[Part]) -> None:
         live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()
-        if different := (live.keys() - stands_for(self._module, stored, parts[0][BASE])) ^ stored:
+        if different := (live.keys() - verify_base_hash(self._module, stored, parts[0][BASE])) ^ stored:
             raise UserError(f"the checkpoint is {OTHER_MODEL}: only one of the two has the parameter {min(different)}")
         for name in stored:
             saved = self._resharded([part["model"][name] for part in parts], live[name], name)
@@ -92,9 +92,12 @@ class CheckpointParts:
             shard_of(live[name]).copy_(shard_of(saved))
 
     def _read_optimizer(self, parts: Sequence[Part]) -> None:
-        keeper, saved = self._attached.keeper, parts[0]["optimizer"]
+        local_optimizer, saved = self._attached.local_optimizer, parts[0]["optimizer"]
         self._optimizer.refuse_other(saved["kind"], saved["names"])
-        parameters, present = [p for group in keeper.param_groups for p in group["params"]], keeper.state_dict()["state"]
+        parameters, present = (
+            [p for group in local_optimizer.param_groups for p in group["params"]],
+            local_optimizer.state_dict()["state"],
+        )
         states: dict[int, dict[str, Any]] = {}
         for number, state in saved["state_dict"]["state"].items():
             states[number], likes = {}, present.pop(number, {})
@@ -125,9 +128,9 @@ class CheckpointParts:
 class ShardedState(TrainingState):
     """The state of a sharded worker, in one of its processes. Its snapshots hold the small state, and name the part files."""
 
-    _attached: Sharded
+    _attached: ShardedBase
 
-    def __init__(self, attached: Sharded, kept: KeptObjects, site: ShardGroup) -> None:
+    def __init__(self, attached: ShardedBase, kept: KeptObjects, site: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
         self._parts = CheckpointParts(attached, site)
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]

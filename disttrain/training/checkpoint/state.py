@@ -22,10 +22,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from disttrain.core.errors import UserError
-from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, stands_for
+from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
 from disttrain.core.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.elastic.schedulers import KeptSchedulers
+from disttrain.driver.elastic.schedulers import SchedulerCatchUp
 from disttrain.optim import MatrixOptimizer
 from disttrain.recording.weights import BASE
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
@@ -61,7 +61,7 @@ class KeptObjects:
 
     def __init__(self) -> None:
         self._objects, self._saved, self._groups = dict[str, Any](), dict[str, Any](), list[tuple[Any, Any]]()
-        self.schedulers = KeptSchedulers(self._objects.values())
+        self.schedulers = SchedulerCatchUp(self._objects.values())
 
     def add(self, objects: dict[str, Any]) -> None:
         self._objects |= objects
@@ -144,10 +144,10 @@ class TrainingState:
         or optimizer. With ``adopts``, the strategy takes its share of all workers' states, in place of this worker's own.
         """
         strategy, own = self._strategy, snapshot.own
-        self._attached.make_room(own.get("driver", {}))
+        self._attached.prepare_restore(own.get("driver", {}))
         strategy.settle()
         replica = snapshot.shared if strategy.replicated else own
-        base = stands_for(self._module, replica["model"], replica.get(BASE, ""))
+        base = verify_base_hash(self._module, replica["model"], replica.get(BASE, ""))
         before_loading(self._module, replica["model"])
         model, buffers = parameters_and_buffers(self._module)
         copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
@@ -184,7 +184,11 @@ class OptimizerState:
     """Captures and restores an optimizer's state. The settings that its groups have at construction count as the config's."""
 
     def __init__(self, attached: Attachment) -> None:
-        self._optimizer, self._keeper, self._kind = attached.optimizer, attached.keeper, type(attached.keeper).__name__
+        self._optimizer, self._local_optimizer, self._kind = (
+            attached.optimizer,
+            attached.local_optimizer,
+            type(attached.local_optimizer).__name__,
+        )
         self._module = attached.module
         self._first_settings = self._settings()
         self._names()  # refuses before training
@@ -206,14 +210,14 @@ class OptimizerState:
 
     def capture(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
         """Returns the state, reusing a ``state_dict`` that the caller has. Raises a UserError if no checkpoint can hold it."""
-        state_dict = self._plain(state_dict or self._keeper.state_dict())
+        state_dict = self._plain(state_dict or self._local_optimizer.state_dict())
         settings = {"configured": self._configured, "settings": self._settings(), "owners": self.owners}
         return {"kind": self._kind, "names": self._names(), "state_dict": state_dict} | settings
 
     @property
     def owners(self) -> list[list[int]]:
         """For each parameter, the workers that keep parts of its state; none if every worker has all of it."""
-        owners = self._keeper.owners if isinstance(self._keeper, MatrixOptimizer) else {}
+        owners = self._local_optimizer.owners if isinstance(self._local_optimizer, MatrixOptimizer) else {}
         return [owners.get(parameter, []) for parameter in self._parameters]
 
     def split_off(self, captured: dict[str, Any]) -> dict[int, Any]:
@@ -232,27 +236,31 @@ class OptimizerState:
         With ``is_placed``, the state of sharded parameters has DTensors already. Otherwise it has this worker's local shards.
         """
         self.refuse_other(saved["kind"], saved["names"])
-        keeper, parameters, state_dict = self._keeper, self._parameters, saved["state_dict"]
+        local_optimizer, parameters, state_dict = self._local_optimizer, self._parameters, saved["state_dict"]
         state = state_dict.get("state", {})
         for number, part in [item for each in split_off for item in each.items()]:
             state[number] = state.get(number, {}) | part
-        present = {} if is_placed or not any(map(is_sharded, parameters)) else keeper.state_dict()["state"]
+        present = {} if is_placed or not any(map(is_sharded, parameters)) else local_optimizer.state_dict()["state"]
         for number, parameter in enumerate(parameters):
             if is_sharded(parameter) and number in state and not is_placed:
                 like = dict.fromkeys(state[number], parameter) | present.get(number, {})
                 state[number] = {key: _shard(value, like[key]) for key, value in state[number].items()}
         try:
-            keeper.load_state_dict(state_dict | {"param_groups": keeper.state_dict()["param_groups"]})
+            local_optimizer.load_state_dict(state_dict | {"param_groups": local_optimizer.state_dict()["param_groups"]})
         except Exception as error:  # the optimizer may be any class
             raise UserError(f"the checkpoint does not fit the optimizer: {type(error).__name__}: {error}") from error
         for number, parameter in enumerate(parameters):
             if number in state:
-                keeper.state[parameter] = _as_saved(keeper.state[parameter], state[number])
+                local_optimizer.state[parameter] = _as_saved(local_optimizer.state[parameter], state[number])
         groups = zip(self._optimizer.param_groups, self._configured, saved["configured"], saved["settings"], strict=True)
         for number, (group, configured, before, last) in enumerate(groups):
             # A value that the optimizer itself advanced (a counter, say) continues. One that the config has changed since wins.
             unchanged = [key for key in last if _text(configured.get(key)) == _text(before.get(key))]
-            unchanged += [key for key in keeper.chosen_keys(number) if key in last] if isinstance(keeper, MatrixOptimizer) else []
+            unchanged += (
+                [key for key in local_optimizer.chosen_keys(number) if key in last]
+                if isinstance(local_optimizer, MatrixOptimizer)
+                else []
+            )
             group.update(copy.deepcopy(configured | {key: last[key] for key in unchanged}))
 
     def refuse_other(self, kind: str, names: list[list[str]]) -> None:
@@ -265,7 +273,7 @@ class OptimizerState:
 
     @property
     def _parameters(self) -> list[Tensor]:
-        return [parameter for group in self._keeper.param_groups for parameter in group["params"]]
+        return [parameter for group in self._local_optimizer.param_groups for parameter in group["params"]]
 
     def _settings(self) -> list[dict[str, Any]]:
         """Each group's settings. Values that a checkpoint cannot hold, such as functions, are left to the config."""

@@ -41,7 +41,7 @@ class Stopping:
             self._stop_file.touch()
         return self._stop_file.exists()
 
-    def call_finished(self, reason: str) -> None:
+    def request_finish(self, reason: str) -> None:
         """Asks all workers to end early, and to count the run as finished."""
         self.wish = reason
         if not self.lockstep:

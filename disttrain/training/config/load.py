@@ -28,7 +28,7 @@ from disttrain.training.config.yaml import (
     ConfigProblem,
     KeyPath,
     Origin,
-    Reading,
+    ParsedYaml,
     difference,
     dotted,
     leaves,
@@ -119,7 +119,7 @@ def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
     Overriding a component's ``name`` gives it the new class's defaults. The file's settings for the old class are dropped, with a
     notice, except those that both classes list in ``lasting``.
     """
-    given: dict[Keys, Reading] = {}
+    given: dict[Keys, ParsedYaml] = {}
     for text in overrides:
         key, equals, value = text.partition("=")
         keys = tuple(key.split("."))
@@ -164,7 +164,7 @@ def _lasting(classes: Sequence[type], name: Any) -> list[str]:
     return [key for key in old.lasting if name in old.registry.names() and key in old.registry[name].lasting]
 
 
-def _set(settings: Settings, keys: Keys, reading: Reading) -> None:
+def _set(settings: Settings, keys: Keys, reading: ParsedYaml) -> None:
     section = settings.tree
     for depth, key in enumerate(keys[:-1], start=1):
         outer = keys[:depth]

@@ -67,7 +67,7 @@ PLAIN = re.compile(r"(?!(y|yes|n|no|on|off)$)([a-z/][a-z0-9_./+-]*|[0-9.]+[a-z]{
 
 
 @dataclass
-class Reading:
+class ParsedYaml:
     """The result of parsing a YAML text: its plain ``value``, the origin of each part, and the mistakes that were found."""
 
     origin_of_line: Callable[[int], Origin]
@@ -125,9 +125,9 @@ class _TabTolerantScanner(Scanner):
             super().scan_to_next_token()
 
 
-def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin]) -> Reading:
+def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin]) -> ParsedYaml:
     """Reads a text whose value stands at ``path`` of a config; a value that cannot be read is None, with a problem."""
-    reading, line = Reading(origin_of_line), 1
+    reading, line = ParsedYaml(origin_of_line), 1
     try:
         yaml = YAML(typ="safe", pure=True)
         yaml.Scanner = _TabTolerantScanner

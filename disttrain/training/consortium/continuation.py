@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from disttrain.core.errors import UserError
 from disttrain.hub.private.continuing import is_on_its_hub
-from disttrain.hub.private.owner import BRIEF, ListKeeper
+from disttrain.hub.private.owner import BRIEF, MemberListEditor
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol.connection import Connection, as_user_errors
 from disttrain.hub.protocol.messages import PROTOCOL, Record, RunSpec
@@ -24,10 +24,10 @@ def rounds_of(metadata: dict[str, Any]) -> int:
     return int(metadata["counts"]["round"])
 
 
-def standing(states: States, spec: RunSpec, newest: Record) -> StateVersion | None:
+def committed_version(states: States, spec: RunSpec, newest: Record) -> StateVersion | None:
     """Returns the committed state: the one that the log's newest record names, or with which the log has begun."""
     for version in states.versions():
-        metadata = states.facts(version)
+        metadata = states.metadata(version)
         if metadata.get("log") == spec.place:
             if version == (newest.number, newest.coordinator):
                 return version
@@ -77,7 +77,7 @@ def examine(store: PrivateStore, states: States) -> Continuation:
         return Continuation("an earlier version of disttrain has begun this run", spec.config)
     if seen.num_notices < newest.notices:
         return Continuation(HAS_A_GAP, spec.config)
-    if versions and standing(states, spec, newest) is None:
+    if versions and committed_version(states, spec, newest) is None:
         return Continuation(f"the hub has this run only up to round {newest.number}", spec.config)
     return Continuation("", spec.config)
 
@@ -85,7 +85,7 @@ def examine(store: PrivateStore, states: States) -> Continuation:
 def _read_newest_log(store: PrivateStore) -> _Seen | None:
     connection = Connection(store, BRIEF)
     with as_user_errors():
-        connection.repeat(ListKeeper(store).change)  # the log may have authors that the hub's list lacks
+        connection.repeat(MemberListEditor(store).change)  # the log may have authors that the hub's list lacks
         if connection.get(name_of_spec(connection.first_free("attempt/", 0))) is None:
             return None
     with closing(RunState.open(store, BRIEF, only_reads=True)) as run_state:

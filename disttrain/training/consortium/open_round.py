@@ -14,7 +14,7 @@ from disttrain.hub.protocol.connection import POLLS_PER_SILENCE
 from disttrain.hub.protocol.guards import Payload
 from disttrain.hub.protocol.messages import Contribution, Record
 from disttrain.hub.protocol.notices import Notices
-from disttrain.hub.protocol.round_keys import RoundKeys, Terms
+from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys
 from disttrain.hub.protocol.run_state import RunState
 
 
@@ -26,7 +26,7 @@ def present(previous: Record, notices: Notices) -> list[int]:
 
 
 @dataclass(frozen=True)
-class Calling:
+class CallPolicy:
     """The limits of a federated round, and the owner's callbacks that draw and call its cohort."""
 
     step: int
@@ -46,9 +46,9 @@ class OpenRound(RoundArrivals):
     The owner's main thread calls :meth:`run`, in which all callbacks run. ``RoundArrivals`` describes the background threads.
     """
 
-    def __init__(self, run_state: RunState, round_keys: RoundKeys, previous: Record, policy: Calling) -> None:
+    def __init__(self, run_state: RunState, round_keys: RoundKeys, previous: Record, policy: CallPolicy) -> None:
         super().__init__(run_state, round_keys, None, lambda: None)
-        self._terms = Terms(previous, lambda parts, payloads: previous)
+        self._terms = ClosingTerms(previous, lambda parts, payloads: previous)
         self._policy = policy
         self._seen: dict[int, LifeSigns] = {}
         self._has_logged_wait = False
@@ -85,7 +85,9 @@ class OpenRound(RoundArrivals):
         return self._connection.wait_for(lambda: self._may_close() or len(self._run_state.notices) > known, seconds)
 
     def _may_close(self) -> bool:
-        is_enough = len(self._complete_heads()) >= self._policy.quorum or rules.stopper(self._run_state.notices) is not None
+        is_enough = (
+            len(self._complete_heads()) >= self._policy.quorum or rules.stop_requester(self._run_state.notices) is not None
+        )
         return self._run_state.is_over or (is_enough and (self._is_overdue or not self._missing()))
 
     def _is_short(self) -> bool:

@@ -14,22 +14,22 @@ from torch import Tensor, nn
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import FlatParameters
-from disttrain.federated.divergence import cure
+from disttrain.federated.divergence import advice_on_divergence
 from disttrain.federated.link_compression import compresses
 from disttrain.hub.protocol import disk_space, private_metrics, rules
 from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.cleanup import clean_up
 from disttrain.hub.protocol.connection import Connection
 from disttrain.hub.protocol.messages import Contribution, Mean, Record, RefusedPayload, SnapshotHead
-from disttrain.hub.protocol.round_keys import RoundKeys, Routes
+from disttrain.hub.protocol.round_keys import RoundKeys, StreamPools
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.tasks.data.base import ClassificationTask
 from disttrain.training.config import RunConfig
-from disttrain.training.consortium.continuation import standing
+from disttrain.training.consortium.continuation import committed_version
 from disttrain.training.consortium.kept_model import KeptModel
 from disttrain.training.consortium.messages import Call, ModelSpec, SiteOffer, digest_of, folder_of, upload
-from disttrain.training.consortium.open_round import Calling, OpenRound, present
+from disttrain.training.consortium.open_round import CallPolicy, OpenRound, present
 from disttrain.training.consortium.replies import ReplyFormat, SiteReply
 from disttrain.training.consortium.run_writer import RunWriter
 from disttrain.training.consortium.server import Server
@@ -59,7 +59,7 @@ class Owner:
         assert config.federated is not None
         self._config, self._section, self._folder = config, config.federated, folder
         self._run_state, self._connection = run_state, run_state.connection
-        self._routes, self._states = Routes(self._connection), States(folder.checkpoints)
+        self._routes, self._states = StreamPools(self._connection), States(folder.checkpoints)
         self._announcer, self._site_list = RoundAnnouncer(run_state, None), SiteList(run_state)
         self._kept_model = KeptModel(folder.weights, self._module_at)
         self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
@@ -73,10 +73,10 @@ class Owner:
         self._number = run_state.post("coordinates", text=socket.gethostname())
         self._calls = self._connection.first_free("call/", 0)
         record = run_state.newest
-        version = standing(self._states, run_state.spec, record)
+        version = committed_version(self._states, run_state.spec, record)
         if version is None and self._states.versions():
             raise UserError("the hub has lost rounds while this command started: give it again")
-        metadata = {} if version is None else self._states.facts(version)
+        metadata = {} if version is None else self._states.metadata(version)
         if (offer := self._await_founders(metadata)) is None:
             logger.info("the run was stopped before its first round")
             run_state.post("halt")
@@ -241,7 +241,7 @@ class Owner:
 
     def _go_back_to(self, record: Record) -> None:
         """Undoes the server's step of a round that has no record."""
-        version = standing(self._states, self._run_state.spec, record)
+        version = committed_version(self._states, self._run_state.spec, record)
         assert version is not None
         self._server.load(*self._states.load(version))
         logger.info(f"the run has {disk_space.HALTED}")
@@ -249,10 +249,10 @@ class Owner:
     def _end_as_diverged(self, loss: float) -> NoReturn:
         words = self._server.losses.words(loss, self._server.round)
         self._run_state.post("halt", text=words)
-        raise Diverged(f"{words}. {cure(self._folder.weights)}")
+        raise Diverged(f"{words}. {advice_on_divergence(self._folder.weights)}")
 
-    def _policy(self, is_last: bool) -> Calling:
-        return Calling(
+    def _policy(self, is_last: bool) -> CallPolicy:
+        return CallPolicy(
             step=self._server.round + (not is_last),
             quorum=0 if is_last else self._server.awaited,
             seconds=getattr(self._section.waiting, "seconds", math.inf),
@@ -390,7 +390,7 @@ class Owner:
         self._run_state.note(record)
         self._states.keep_only(version, record.number)
         connection.spawn(clean_up, self._run_state, previous, record)
-        self._announcer.tell_of_others(previous, full)
+        self._announcer.announce_others(previous, full)
         self._run_writer.warn_if_few(record)
         self._kept_model.write_if_due()
         return record

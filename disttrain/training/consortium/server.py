@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.federated.divergence import LossWatch
-from disttrain.federated.rounds import Block, BlockResult, Counts, ObedientFederation, joined, reduce
+from disttrain.federated.divergence import DivergenceDetector
+from disttrain.federated.rounds import Block, BlockResult, Counts, GivenCohortFederation, joined, reduce
 from disttrain.federated.work import Clients, Vectors
 from disttrain.hub.protocol import guards
-from disttrain.hub.protocol.messages import Usual
+from disttrain.hub.protocol.messages import TypicalNorm
 from disttrain.training.config import RunConfig
 from disttrain.training.consortium.replies import SiteReply
 from disttrain.training.simulation.federated import MOST_FAILURES, local_lr
@@ -36,7 +36,7 @@ class _Delivered:
         return [reduce(block, reply, {}, ledger) for block, (reply, ledger) in zip(blocks, rows, strict=True)]
 
 
-class Server(ObedientFederation):
+class Server(GivenCohortFederation):
     """The server's state and step, with the guards. It holds no client's state.
 
     Attributes:
@@ -55,9 +55,9 @@ class Server(ObedientFederation):
         self.counted: dict[int, int] = {}
         self.validations: dict[int, dict[str, Any]] = {}
         self.lone_rounds = 0
-        self.losses = LossWatch()
+        self.losses = DivergenceDetector()
         self.sound: Tensor | None = None
-        self._usual: dict[int, Usual] = {}
+        self._usual: dict[int, TypicalNorm] = {}
         self._failures = 0
 
     def _first_states(self, clients: Clients, x: Tensor, folder: Path | None) -> dict[str, Tensor]:
@@ -146,7 +146,7 @@ class Server(ObedientFederation):
         self.restore(vectors, {}, metadata["counts"])
         self.loss = metadata["loss"]
         self.lone_rounds = metadata.get("lone_rounds", 0)
-        self.losses = LossWatch(**metadata.get("losses", {}))
+        self.losses = DivergenceDetector(**metadata.get("losses", {}))
         self.counted = {int(client): each for client, each in metadata["counted"].items()}
         self.validations = {int(client): each for client, each in metadata["figures"].items()}
-        self._usual = {int(fragment): Usual(*each) for fragment, each in metadata["usual"].items()}
+        self._usual = {int(fragment): TypicalNorm(*each) for fragment, each in metadata["usual"].items()}

@@ -17,7 +17,7 @@ from disttrain.hub.protocol.connection import Cancelled
 from disttrain.hub.protocol.messages import Contribution, Progress, Record, Validation
 from disttrain.hub.protocol.pieces import Streams
 from disttrain.hub.protocol.run_state import RunState
-from disttrain.recording.run_folder import RunFolder, from_the_end
+from disttrain.recording.run_folder import RunFolder, read_backwards
 from disttrain.training.config import RunConfig
 from disttrain.training.consortium.baseline import train_alone
 from disttrain.training.consortium.follower import Follower
@@ -59,7 +59,7 @@ class FederatedSite:
         self._format = ReplyFormat(self._section, self._problem.start)
         self._states, self._kept_model = States(folder.checkpoints), KeptModel(folder.weights, self._problem.module_at)
         self._first_state = first_states(self._section, self._engine.clients, self._problem.start, self._problem.sizes)
-        self._furthest = next((int(line["step"]) for _, line in from_the_end(folder.rounds) if line), 0)  # the last round seen
+        self._furthest = next((int(line["step"]) for _, line in read_backwards(folder.rounds) if line), 0)  # the last round seen
         self._run_writer = RunWriter(
             config, folder, max(rounds, self._furthest), corpus.task.units_per_sample, objective.unit(corpus.unit)
         )

@@ -23,7 +23,7 @@ class SiteList:
 
     @property
     def is_to_stop(self) -> bool:
-        return self._run_state.is_over or rules.stopper(self._run_state.notices) is not None
+        return self._run_state.is_over or rules.stop_requester(self._run_state.notices) is not None
 
     def name_of(self, worker: int) -> str:
         return self._run_state.site_slots[worker].name

@@ -46,14 +46,14 @@ class States:
         sync_folder(self.folder)
 
     def load(self, version: StateVersion) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        metadata = self.facts(version)
+        metadata = self.metadata(version)
         with self._opened(version) as file:
             vectors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - it is no dict
             if metadata["digest"] != digest_of(vectors):
                 raise ValueError
         return vectors, metadata
 
-    def facts(self, version: StateVersion) -> dict[str, Any]:
+    def metadata(self, version: StateVersion) -> dict[str, Any]:
         with self._opened(version) as file:
             stored = dict(json.loads(file.metadata()["facts"]))
         return FEDERATED_STATE.upgraded(stored, self._path(version))

@@ -39,10 +39,10 @@ from disttrain.training.integrations.meshes import begin_on_meshes
 from disttrain.training.integrations.privacy import Privacy, guarded
 from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
-from disttrain.training.worker.model_function import tokenizer_facts
+from disttrain.training.worker.model_function import tokenizer_metadata
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.same_start import speaks, start_alike
+from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 
 TRAINERS = {
     "transformers.trainer": "disttrain.training.integrations.transformers_trainer.hooks",
@@ -120,7 +120,7 @@ def attach(
     request = Request(
         chosen(strategy, settings), steps, seed, scaler, join, pace, batch_size, site_name=site_name, samples=samples
     )
-    request = replace(request, tokenizer=tokenizer_facts(tokenizer))
+    request = replace(request, tokenizer=tokenizer_metadata(tokenizer))
     model, optimizer = guarded(model, optimizer, request, privacy)
     if join is not None:
         check_for_sites(request.strategy)
@@ -217,7 +217,7 @@ def begin(
         if module is model and not has_fsdp2 and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run syncs only trained weights
-            start_alike(module, world or connect(model), model.parameters_to_ignore)
+            sync_initial_state(module, world or connect(model), model.parameters_to_ignore)
         return site.attach(module, optimizers, request)
     if has_fsdp2:
         return _announced(begin_on_meshes(module, optimizers, request, in_a_trainer=world is not None))
@@ -263,7 +263,7 @@ def _announced(account: Account) -> Account:
     """Logs the strategy that has started, and registers the check that the script calls ``finish()``. Returns ``account``."""
     world, strategy = account.world, account.attached.strategy
     atexit.register(_warn_without_finish, ref(account.attached))
-    if world.size > 1 and speaks(world):
+    if world.size > 1 and logs_for_host(world):
         logger.info("%s on %d workers%s", account.name, world.size, f": {strategy.description}" if strategy.description else "")
         if strategy.warning:
             logger.warning("%s", strategy.warning)

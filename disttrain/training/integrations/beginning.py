@@ -29,10 +29,10 @@ from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.training.integrations.fixed_sites import FixedSite
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.handshake import compare_optimizers, handshake_for_attach
-from disttrain.training.worker.model_function import model_facts, refuse_other_function
+from disttrain.training.worker.model_function import model_metadata, refuse_other_function
 from disttrain.worlds import StackedWorld, TorchWorld, World
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.site_world import SiteWorld
 
@@ -77,7 +77,7 @@ def begin_among(
     config, steps = request.strategy, request.steps
     *wrappers, optimizer = optimizers
     seed = world.once(lambda outer: handshake_for_attach(outer, optimizer, config, steps, request.seed))
-    refuse_other_function(world, model_facts(model) | dict(request.tokenizer))
+    refuse_other_function(world, model_metadata(model) | dict(request.tokenizer))
     with users_mistakes(f"strategy {config.name}: "):
         if not world.elastic:
             config.check_world(world.size)
@@ -100,7 +100,7 @@ def begin_among(
             attached = (ShardedSite if world.elastic else FixedSite)(model, strategy, part, world, seed)
         compare_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if attached.steps_with_the_mean and speaks(world):
+    if attached.averages_gradients_in_step and logs_for_host(world):
         logger.info(OWN_GRADIENT)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
     everybody = _exchange_sizes(world, {"pace": pace, "batch": request.batch_size, "samples": request.samples})

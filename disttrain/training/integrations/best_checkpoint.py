@@ -14,7 +14,7 @@ from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
 
 
-class Findings(NamedTuple):
+class ValidationHistory(NamedTuple):
     """A site's validation results, which it sends to the other sites after the last step.
 
     Attributes:
@@ -40,9 +40,9 @@ def conclude(
 ) -> BestCheckpoint | None:
     """Exchanges the sites' validation results, and returns the best checkpoint if any site wants one. All sites must call it."""
     finite = sorted((step, score) for step, score in scores.items() if math.isfinite(score))
-    own = Findings(site.number, account.figures.get(site.number), finite, saved, wants_the_best)
-    everybody = [Findings(**each) for each in site.exchange_at_the_end(own._asdict()) if each]
-    account.figures |= {each.site: each.figure for each in everybody if each.figure is not None}
+    own = ValidationHistory(site.number, account.site_validations.get(site.number), finite, saved, wants_the_best)
+    everybody = [ValidationHistory(**each) for each in site.exchange_at_the_end(own._asdict()) if each]
+    account.site_validations |= {each.site: each.figure for each in everybody if each.figure is not None}
     best = best_of(everybody) if any(each.wants_the_best for each in everybody) else None
     if best is not None and not site.leaders_flag(best.step in saved) and all(each.site != site.number for each in everybody):
         logger.warning(f"the other sites have chosen the checkpoint of step {best.step} without this one, which took too long "
@@ -60,7 +60,7 @@ def conclude(
     return best
 
 
-def best_of(everybody: Sequence[Findings]) -> BestCheckpoint | None:
+def best_of(everybody: Sequence[ValidationHistory]) -> BestCheckpoint | None:
     """Returns the saved step with the lowest mean score. The sites' curves are interpolated linearly, and weighted by samples.
 
     Before a site's first validation, its curve is flat. So a checkpoint counts only if half of all samples have been validated by

@@ -11,7 +11,7 @@ from disttrain.driver.model_state.buffers import merge_buffers
 from disttrain.driver.model_state.copies import averages_of
 from disttrain.driver.roll_call import RollCall
 from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.base import ShardedBase
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import counted_steps
@@ -19,7 +19,7 @@ from disttrain.worlds import World
 from disttrain.worlds.site_world import SiteWorld
 
 
-class FixedWorker(Sharded):
+class FixedWorker(ShardedBase):
     """The driver in one process of a sharded worker. All processes of the run must make the same calls."""
 
     _inside: World
@@ -83,7 +83,7 @@ class FixedSite(FixedWorker, ShardedSite):
 
     def _call_the_roll(self) -> None:
         """Signals to workers whose loops have ended that this one makes another exchange: see `driver/roll_call.py`."""
-        if self.strategy.exchange_due or self.status.meets_after(self.counts.steps):
+        if self.strategy.exchange_due or self.status.exchanges_after(self.counts.steps):
             self._roll.go_on(self.counts.steps)
 
     def _take_the_mean(self, has_gradients: bool) -> list[Tensor]:
@@ -91,7 +91,7 @@ class FixedSite(FixedWorker, ShardedSite):
         return super()._take_the_mean(has_gradients)
 
     def _open_step(self) -> bool:
-        if not self.steps_with_the_mean:
+        if not self.averages_gradients_in_step:
             self._call_the_roll()
         return super()._open_step()
 

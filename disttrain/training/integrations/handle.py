@@ -15,7 +15,7 @@ from disttrain.training.integrations.fixed_sites import FixedWorker
 from disttrain.training.integrations.privacy import Privacy
 from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.worker.accounts import Account
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.traffic import Traffic
 
 
@@ -68,7 +68,7 @@ class Training:
         if self._summary is not None:
             return
         self._summary = self.summary()
-        if self.has_others and speaks(self.world):
+        if self.has_others and logs_for_host(self.world):
             for line in summary_lines(self._summary, None):
                 logger.info("%s", line)
             self._log_skipped_batches()

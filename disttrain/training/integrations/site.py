@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.core.errors import UserError, tell_plainly
+from disttrain.core.errors import UserError, exit_without_traceback
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device, sharded_parts
 from disttrain.driver.attachment import Attachment
@@ -131,7 +131,7 @@ class AttachedSite:
             yield
         except UserError as error:
             self.leave()
-            tell_plainly(error)
+            exit_without_traceback(error)
             raise
 
     def reseed(self) -> None:
@@ -251,7 +251,7 @@ class AttachedSite:
         if self._account.elastic is not None:
             self._end_step(self._account.elastic)
         step = self._update_followers(
-            self.attached.steps_with_the_mean or self.attached.strategy.x._version != self._version_before
+            self.attached.averages_gradients_in_step or self.attached.strategy.x._version != self._version_before
         )
         self._jump_to(self._step_before + 1, step)
         self.should_stop = step >= self._steps or bool(self.cut_off)
@@ -299,7 +299,7 @@ class AttachedSite:
             self._processes.broadcast_weights(attached)
         is_follower = self._account.elastic is None
         if leader.recoveries != self._recoveries and is_follower:  # only now, because that copies the weights
-            attached.forget_the_optimizers_state()
+            attached.reset_optimizer_state()
         attached.counts.steps, attached.fresh_steps = leader.step, leader.fresh_steps
         self._steps, self.count, self._recoveries = leader.last_step, leader.num_sites, leader.recoveries
         self.was_stopped = bool(leader.was_stopped)

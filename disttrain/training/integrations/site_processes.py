@@ -14,7 +14,7 @@ from disttrain.core.parameters import is_sharded
 from disttrain.driver.attachment import Attachment
 from disttrain.optim import Muon
 from disttrain.strategies.local_updates.fragments import Fragment
-from disttrain.training.worker.handshake import told_alike
+from disttrain.training.worker.handshake import run_and_share
 from disttrain.worlds import StackedWorld, TorchWorld, World
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -99,7 +99,7 @@ class SiteProcesses:
         """Calls ``act`` in the leader, and returns its result in all processes. If it raises a UserError, all do."""
         if self.shards is not None:
             return self.shards.from_leader(act)
-        return act() if self.world is None else told_alike(self._lane, act, acts=self._lane.rank == 0)
+        return act() if self.world is None else run_and_share(self._lane, act, acts=self._lane.rank == 0)
 
     def broadcast_numbers(self, *numbers: int) -> list[int]:
         return self._lane.broadcast(torch.tensor([numbers], device="cpu"))[0].tolist()

@@ -35,7 +35,7 @@ class Rotated(Sampler[int]):
         return len(self._data)
 
 
-def draw_apart(loader: Any, worker: int, has_a_part: bool) -> None:
+def vary_sample_order(loader: Any, worker: int, has_a_part: bool) -> None:
     """Gives a site its own sample order, in a loader that has not been read yet.
 
     A script that ``has_a_part`` has divided the data itself, so its unshuffled loader stays as it is.

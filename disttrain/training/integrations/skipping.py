@@ -53,7 +53,7 @@ class Skipping:
         """
         if not self._is_inside:
             return
-        self._attached.balancer.hindrance = f"{COLLECTIVES}: remove that, or give the slower worker a smaller batch"
+        self._attached.balancer.skip_obstacle = f"{COLLECTIVES}: remove that, or give the slower worker a smaller batch"
         if self.is_in_effect and not self._attached.strategy.gradients_due:
             raise UserError(f'a slower worker skips steps, and {COLLECTIVES}: remove that, or set attach(pace="equal")')
 

@@ -31,7 +31,7 @@ from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.skipping import Skipping
 from disttrain.training.integrations.worker_files import Saved
 from disttrain.training.worker.accounts import Account
-from disttrain.worlds.same_start import make_equal, speaks
+from disttrain.worlds.same_start import logs_for_host, make_equal
 
 
 def trainers_recorder(folder: RunFolder, settings: dict[str, Any], step: int) -> Recorder | None:
@@ -51,7 +51,7 @@ class _Logged(Display):
     """A display that passes the recorder's messages to the logger, and leaves the progress bar to the Trainer."""
 
     def __init__(self) -> None:
-        super().__init__(total_steps=1, speaks=False)
+        super().__init__(total_steps=1, logs_for_host=False)
 
     def say(self, text: str) -> None:
         if text.startswith("warning: "):
@@ -173,7 +173,7 @@ class HostedTraining(Training):
         return self.step if self.merged else self.step - rounds_of(self.attached.strategy).lag
 
     def _explain_lag(self) -> None:
-        if self.weights_step < self.step and not self._lag_explained and speaks(self.world):
+        if self.weights_step < self.step and not self._lag_explained and logs_for_host(self.world):
             self._lag_explained = True
             logger.info("evaluations and checkpoints have the last weights that all workers share: at step %d, those of step %d. "
                         "The final model has all steps, and resuming loses none", self.step, self.weights_step)  # fmt: skip
@@ -201,7 +201,7 @@ class HostedTraining(Training):
             self._hold()
 
     def log_checkpoint_lag(self, name: str) -> None:
-        if self.weights_step < self.step and speaks(self.world):
+        if self.weights_step < self.step and logs_for_host(self.world):
             logger.info("the model in %s has the weights of step %d", name, self.weights_step)
 
     def resume(self, saved: Saved, files: Sequence[Path] = ()) -> None:
@@ -212,12 +212,12 @@ class HostedTraining(Training):
             return
         if saved.state:
             self._load(saved.state)
-        elif saved.missing and (not strategy.replicated or strategy.local or strategy.shared) and speaks(self.world):
+        elif saved.missing and (not strategy.replicated or strategy.local or strategy.shared) and logs_for_host(self.world):
             logger.warning("%s: the run goes on from the checkpoint's model and optimizer, and %s begins anew",
                            saved.missing, self.account.name)  # fmt: skip
         if accounts := saved.accounts:
             self.account.first_step = accounts["first_step"]
-            self.account.clock.go_on_from(accounts["tokens"], accounts["seconds"])
+            self.account.clock.resume_totals(accounts["tokens"], accounts["seconds"])
             self.account.clock.restore(accounts["clock"])
 
     def _load(self, state: dict[str, Any]) -> None:

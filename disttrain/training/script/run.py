@@ -32,7 +32,7 @@ from disttrain.training.script.batches import ScriptBatches
 from disttrain.training.script.sharded_batches import check_data, own_batches
 from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import refuse_other_length
-from disttrain.training.worker.model_function import refuse_other_function, tokenizer_facts
+from disttrain.training.worker.model_function import refuse_other_function, tokenizer_metadata
 from disttrain.training.worker.own_data import count_by_samples
 from disttrain.training.worker.session import Session
 from disttrain.training.worker.settling import settle_strategy
@@ -188,7 +188,7 @@ class Run(Session):
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
         self._process.take(self.config, module, optimizer, scaler)
         if self.world.elastic or self.world.size > 1:
-            refuse_other_function(self.world, tokenizer_facts(tokenizer), "tokenizer")
+            refuse_other_function(self.world, tokenizer_metadata(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)
         prepared = super().prepare(module, optimizer, scaler)
         passes = self._summed_passes
@@ -268,7 +268,7 @@ class Run(Session):
         Args:
             reason: the text for ``ended_early`` in the summary, if this worker writes it.
         """
-        self.stopping.call_finished(reason)
+        self.stopping.request_finish(reason)
 
     @contextmanager
     def evaluating(self) -> Iterator[nn.Module]:

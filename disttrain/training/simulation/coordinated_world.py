@@ -16,7 +16,7 @@ from disttrain.worlds.recorded_world import RecordedWorld
 from disttrain.worlds.weighing import Weights
 
 
-class Closed(NamedTuple):
+class RoundOutcome(NamedTuple):
     """The outcome of a round: the rows that count, and the number of the coordinator that averaged them, if there was one."""
 
     rows: Sequence[int]
@@ -26,7 +26,7 @@ class Closed(NamedTuple):
 class CoordinatedWorld(RecordedWorld):
     """A ``RecordedWorld`` that also follows the recorded coordinators. ``next_round`` returns a fragment's next outcome."""
 
-    def __init__(self, sites: Sequence[int], founders: int, next_round: Callable[[int], Closed]) -> None:
+    def __init__(self, sites: Sequence[int], founders: int, next_round: Callable[[int], RoundOutcome]) -> None:
         super().__init__(sites, founders, self._rows_of_next)
         self._next_round = next_round
         self._coordinator: int | None = None
@@ -38,11 +38,11 @@ class CoordinatedWorld(RecordedWorld):
 
     def _close(self, message: Message, payloads: Tensor, attendance: Attendance) -> Result:
         fragment, _, update = message.header
-        if update is None or self._coordinator is None or (recipe := message.recipe()) is None:
+        if update is None or self._coordinator is None or (codec_spec := message.codec_spec()) is None:
             return super()._close(message, payloads, attendance)
-        key = self._coordinator, fragment, recipe.encode()
+        key = self._coordinator, fragment, codec_spec.encode()
         if key not in self._averagers:
-            self._averagers[key] = PayloadAverager(recipe)
+            self._averagers[key] = PayloadAverager(codec_spec)
         mean, work = self._averagers[key].mean([row.view(torch.uint8).numpy().data for row in payloads])
         self._averagers[key].commit()
         weights = attendance.weights if work is None else Weights.of(work)

@@ -59,11 +59,11 @@ class Engine:
     def share_buffers(self) -> None:
         """Broadcasts changed buffers before a step's forward passes, as `driver/model_state/buffer_broadcast.py` does."""
         if shares_buffers(self.strategy):
-            self._buffers.look()
+            self._buffers.find_changes()
             for name in sorted(self._buffers.changed):
                 self.replicas.buffers[name].copy_(self.world.broadcast(self.replicas.buffers[name]))
         elif self.strategy.lockstep and self.world.size > 1:
-            self._buffers.tell_of_own_values(self.steps)
+            self._buffers.warn_of_unshared_changes(self.steps)
 
     @torch.no_grad()
     def step(self, gradients: Tensor, skipping: Collection[int] = ()) -> None:

@@ -21,8 +21,8 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import training_mode
 from disttrain.driver.status import LossMean
 from disttrain.federated import BatchedEngine, Federation
-from disttrain.federated.decentralized import MemberProcesses, Members
-from disttrain.federated.divergence import LossWatch, cure
+from disttrain.federated.decentralized import MemberProcesses, SimulatedMembers
+from disttrain.federated.divergence import DivergenceDetector, advice_on_divergence
 from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import BlockEngine, EngineFailed, SerialEngine
 from disttrain.recording.run_folder import RunFolder
@@ -223,7 +223,7 @@ class FederatedRun(InProcessRun):
         self._store = CheckpointStore(folder.checkpoints, 0, lambda: [0], secrets.token_hex(4), config.checkpoint.keep)
         self._store.forget_leftovers()
         self._loss, self._failures = LossMean(), 0
-        self._losses = LossWatch()
+        self._losses = DivergenceDetector()
         self._last_sound_model: Tensor | None = None  # see `federated/divergence.py`
         self._is_sound = True  # whether the last round's loss was sound
 
@@ -268,7 +268,7 @@ class FederatedRun(InProcessRun):
         folder = self.folder.path / "clients"
         kind = Federation
         if section.decentralized is not None:
-            kind = MemberProcesses if self._processes else Members
+            kind = MemberProcesses if self._processes else SimulatedMembers
         return kind(section, clients, engine, problem.start, problem.sizes, self.config.training.seed, self._lr, folder)
 
     def _on_ray(self, engine: BlockEngine, resources: ExitStack) -> RayEngine:
@@ -334,7 +334,7 @@ class FederatedRun(InProcessRun):
     def _end_as_diverged(self, words: str) -> NoReturn:
         assert self._last_sound_model is not None
         export_weights(self._module_at(self._last_sound_model), self.folder.weights)
-        raise Diverged(f"{words}. {cure(self.folder.weights)}")
+        raise Diverged(f"{words}. {advice_on_divergence(self.folder.weights)}")
 
     def validate(self) -> dict[str, float]:
         dataset, module = self.corpus.validation, self.result()
@@ -375,7 +375,7 @@ class FederatedRun(InProcessRun):
         saved = snapshot.shared
         for key, old, new in refuse_other_run(saved["config"], self.config.model_dump(mode="json"), self.config.strategy):
             self.display.say(f"note: {key} is {new} now, was {old}")
-        self._losses = LossWatch(**saved.get("losses", {}))
+        self._losses = DivergenceDetector(**saved.get("losses", {}))
         self._last_sound_model, self._is_sound = saved.get("sound"), "sound" not in saved
         if "objective" in saved:
             self.objective.load_state_dict(saved["objective"])
@@ -388,7 +388,7 @@ class FederatedRun(InProcessRun):
                 f"the checkpoint is of another run ({error}); nothing was changed. Start anew in another run.directory"
             ) from None
         tokens = self.federation.totals.evaluations * self.corpus.task.units_per_sample
-        self.clock.go_on_from(tokens, saved["seconds"])
+        self.clock.resume_totals(tokens, saved["seconds"])
         self._loss.add(*saved["unlogged"])
 
     # --- records -----------------------------------------------------------------------------------------------------

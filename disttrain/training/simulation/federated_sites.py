@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
-from disttrain.federated.rounds import Federation, ObedientFederation, SerialEngine
+from disttrain.federated.rounds import Federation, GivenCohortFederation, SerialEngine
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.tasks.data import Corpus
 from disttrain.training.config import LoadedConfig
@@ -41,12 +41,12 @@ class SitesRun(FederatedRun):
         data = "; ".join(each.description for each in self._corpora)
         self._announce_setup(data, f"one for each of {', '.join(self._paths)}", len(problem.start))
         self.engine_name, clients = "serial", section.build()
-        kind = Federation if self._recorded is None else ObedientFederation
+        kind = Federation if self._recorded is None else GivenCohortFederation
         engine, folder = SerialEngine(clients, problem), self.folder.path / "clients"
         return kind(section, clients, engine, problem.start, problem.sizes, seed, self._lr, folder)
 
     def step(self) -> int:
-        if self._recorded is not None and isinstance(self.federation, ObedientFederation):
+        if self._recorded is not None and isinstance(self.federation, GivenCohortFederation):
             self.federation.used = self._recorded[self.steps_made]
         return super().step()
 

@@ -15,21 +15,21 @@ from disttrain.core.random import Stream, key
 from disttrain.driver.balance.allocation import Row
 from disttrain.recording.timeline import Step, Timeline
 from disttrain.strategies.auto.strategy import AutoConfig
-from disttrain.strategies.roles import TrainsOn
+from disttrain.strategies.roles import ToleratesLateRounds
 from disttrain.tasks.data import Corpus, make_order
 from disttrain.tasks.objectives.base import Objective
 from disttrain.tasks.objectives.logits import units_in
 from disttrain.training.builtin_loop.passes import passes_of, weigher
 from disttrain.training.builtin_loop.reading import slot_among
 from disttrain.training.config import RunConfig
-from disttrain.training.simulation.coordinated_world import Closed, CoordinatedWorld
+from disttrain.training.simulation.coordinated_world import CoordinatedWorld, RoundOutcome
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.gradients import WorkerGradients, stacked_batches
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.training.worker.assembly import batch_rules
 
 
-class LateRows:
+class ReplayedWorkers:
     """The workers of a replayed run, as one row for each timeline.
 
     ``contributors`` takes a tick and a fragment, and returns the outcome of their next round.
@@ -46,7 +46,7 @@ class LateRows:
         corpus: Corpus,
         objective: Objective,
         timelines: Sequence[Timeline],
-        contributors: Callable[[int, int], Closed],
+        contributors: Callable[[int, int], RoundOutcome],
     ) -> None:
         self._training, self._corpus, self._timelines = config.training, corpus, timelines
         training, self._founders = config.training, timelines[0].head.founders
@@ -60,7 +60,7 @@ class LateRows:
         self.strategy.context.may_be_late = True
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self.engine = Engine(self.replicas, self.strategy, self.world, *optimizing)
-        if not isinstance(self.strategy, TrainsOn) or self.strategy.backlog is None:
+        if not isinstance(self.strategy, ToleratesLateRounds) or self.strategy.backlog is None:
             raise ValueError("no round of this strategy is ever late: take auto, or thin_link with waits=false")
         self._late_strategy, self._backlog = self.strategy, self.strategy.backlog
         self._order = make_order(config.partition, corpus.train, self._founders, training.seed)

@@ -15,9 +15,9 @@ from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.recording.timeline import Timeline, read_timeline
 from disttrain.training.config import LoadedConfig
-from disttrain.training.simulation.coordinated_world import Closed
+from disttrain.training.simulation.coordinated_world import RoundOutcome
 from disttrain.training.simulation.in_process import InProcessRun
-from disttrain.training.simulation.late_rows import LateRows
+from disttrain.training.simulation.late_rows import ReplayedWorkers
 from disttrain.training.simulation.replicas import measure
 from disttrain.training.worker.assembly import expect_samples
 from disttrain.worlds.process.shutdown import StopRequest
@@ -36,7 +36,7 @@ class _RecordedRound(BaseModel):
     coordinator: NonNegativeInt | None = None
 
 
-class Recording:
+class RecordedTiming:
     """The timelines and rounds of a finished run: every decision that depended on timing.
 
     The constructor reads them from the hosts' run ``folders``, and raises a UserError if something is missing.
@@ -53,17 +53,19 @@ class Recording:
         if not self.summary:
             raise UserError(f"only a run that has finished can be repeated, and no summary.json says so: {ALL_FOLDERS}")
         rows = {worker: row for row, worker in enumerate(sorted(by_worker))}
-        self._rounds: dict[tuple[int, int], deque[Closed]] = defaultdict(deque)
+        self._rounds: dict[tuple[int, int], deque[RoundOutcome]] = defaultdict(deque)
         for each in _rounds(hosts):
             if missing := set(each.workers) - rows.keys():
                 raise UserError(f"timelines/worker{min(missing)}.jsonl is in none of these folders: {ALL_FOLDERS}")
             if each.fragment is not None:
-                self._rounds[each.tick, each.fragment].append(Closed([rows[worker] for worker in each.workers], each.coordinator))
+                self._rounds[each.tick, each.fragment].append(
+                    RoundOutcome([rows[worker] for worker in each.workers], each.coordinator)
+                )
         if not self._rounds:
             raise UserError(f"no rounds.jsonl in these folders has a round: {ALL_FOLDERS}")
         self.last_tick = max(tick for tick, _ in self._rounds)
 
-    def contributors(self, tick: int, fragment: int) -> Closed:
+    def contributors(self, tick: int, fragment: int) -> RoundOutcome:
         """Returns the outcome of the next round of a fragment at a tick.
 
         The last outcome is repeated for any further exchanges at the end of the run, whose number depends on the weights.
@@ -98,12 +100,12 @@ def _rounds(hosts: Sequence[RunFolder]) -> list[_RecordedRound]:
     return [rounds[number] for number in sorted(rounds)]
 
 
-class Repetition(InProcessRun):
+class ReplayRun(InProcessRun):
     """The replay as a run with a folder and records. Its step is that of the worker that has come furthest."""
 
     mode = "simulated"
 
-    def __init__(self, loaded: LoadedConfig, recording: Recording, folder: RunFolder, stop_request: StopRequest) -> None:
+    def __init__(self, loaded: LoadedConfig, recording: RecordedTiming, folder: RunFolder, stop_request: StopRequest) -> None:
         config, self._recording = loaded.config, recording
         if (steps := recording.summary.get("steps")) != config.training.steps:
             raise UserError(f"the run has made {steps} steps, and training.steps is {config.training.steps}: take its own config")
@@ -114,7 +116,7 @@ class Repetition(InProcessRun):
         with users_mistakes():
             module = self.build_model()
             expect_samples(module, config.training, recording.founders)
-            self._rows = LateRows(config, module, self.corpus, self.objective, recording.timelines, recording.contributors)
+            self._rows = ReplayedWorkers(config, module, self.corpus, self.objective, recording.timelines, recording.contributors)
         self._steps = 0
         workers = f"{config.strategy.name}, {len(recording.timelines)} simulated workers, as late as they were in the run"
         self.display.announce({"data": self.corpus.description, "model": config.model.description, "strategy": workers})

@@ -267,4 +267,4 @@ class Simulation(InProcessRun):
             "wire_bytes": traffic.wire_bytes,
             "ddp_wire_bytes": self.steps_made * ddp_step_bytes(self._replicas.template, world.size),
             "forecast_memory_bytes": self.memory.total_bytes,
-        } | self._balancer.facts()
+        } | self._balancer.summary_entries()

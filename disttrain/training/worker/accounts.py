@@ -46,7 +46,7 @@ class Account:
         self.member = None if self.elastic is None else self.elastic.member
         self.first_step = self.earlier_tokens = 0
         self.has_trained = self._has_voted = False
-        self.figures: dict[int, dict[str, Any]] = {}
+        self.site_validations: dict[int, dict[str, Any]] = {}
         self._tokens_per_sample = 0.0
 
     @property
@@ -137,7 +137,7 @@ class Account:
         """Notes this site's loss on its own held-out data. In an elastic run, the loss is piggybacked on the next round."""
         if samples < 0 or samples != int(samples):
             raise UserError(f"samples must be the number of held-out samples behind the loss, got {samples!r}")
-        self.figures[self.world.rank] = {"step": self.step, "loss": loss, "samples": int(samples)}
+        self.site_validations[self.world.rank] = {"step": self.step, "loss": loss, "samples": int(samples)}
         known = loss if loss is not None and math.isfinite(loss) else None
         self._send_validation(Validation(step=self.step, samples=int(samples), loss=known, is_enough=self._has_voted))
 
@@ -162,8 +162,8 @@ class Account:
 
     def _all_validations(self) -> dict[int, dict[str, Any]]:
         """Returns each site's newest validation, whether it was exchanged directly or piggybacked on a round."""
-        validations = dict(self.figures)
-        for site, each in ({} if self.member is None else dict(self.member.figures)).items():
+        validations = dict(self.site_validations)
+        for site, each in ({} if self.member is None else dict(self.member.site_validations)).items():
             if site not in validations or validations[site]["step"] < each.step:
                 validations[site] = {"step": each.step, "loss": each.loss, "samples": each.samples}
         return dict(sorted(validations.items()))
@@ -185,7 +185,7 @@ class Account:
 
     def numbers(self) -> dict[str, Any]:
         """Returns a line of ``metrics.jsonl``. The loop adds its step, and the metrics that only it knows, such as the loss."""
-        return self.totals() | self.clock.aside | self.attached.status.metrics | self.attached.strategy.metrics
+        return self.totals() | self.clock.overhead_seconds | self.attached.status.metrics | self.attached.strategy.metrics
 
     def summary(self, completed: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the content of ``summary.json`` after the loop's ``step``. ``last`` has the metrics that were logged last."""
@@ -196,13 +196,13 @@ class Account:
             "workers": len(world.members),
             **({} if self.member is None else {"num_sites": len(self.member.world.site_slots)}),
             "ddp_wire_bytes": (step - self.first_step) * ddp_step_bytes(attached.module, world.size) if have_stayed else 0,
-            "optimizer": type(attached.keeper).__name__,
+            "optimizer": type(attached.local_optimizer).__name__,
             "strategy": self.name,
             **self.totals(),
             **({"non_finite_steps": count} if (count := attached.strategy.context.soundness.non_finite) else {}),
             **({"site_validation": validations} if (validations := self._all_validations()) else {}),
-            **attached.balancer.facts(),
-            **({} if self.member is None else self.member.facts(completed)),
+            **attached.balancer.summary_entries(),
+            **({} if self.member is None else self.member.summary_entries(completed)),
         }
 
 

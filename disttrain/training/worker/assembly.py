@@ -53,7 +53,7 @@ def assemble(
             optimizer = optimizer or config.optimizer.build(module)
             attached = attach(module, strategy, world, training.seed, scaler, passes=passes)
             if inner == "zero1":
-                optimizer = deal_out(config, strategy, optimizer, is_from_config)
+                optimizer = shard_optimizer_state(config, strategy, optimizer, is_from_config)
             elif is_from_config:
                 config.optimizer.share(optimizer, world, strategy.replicated)
         if world.elastic or not is_from_config:  # otherwise all have the same
@@ -62,7 +62,7 @@ def assemble(
         return attached
 
 
-def deal_out(config: RunConfig, strategy: Strategy, optimizer: Optimizer, is_from_config: bool) -> Optimizer:
+def shard_optimizer_state(config: RunConfig, strategy: Strategy, optimizer: Optimizer, is_from_config: bool) -> Optimizer:
     """Shards the optimizer's state inside the replica group: by matrices if the optimizer supports that, else by parameters."""
     assert isinstance(strategy, LocalUpdates)
     assert strategy.groups is not None

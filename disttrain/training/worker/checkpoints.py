@@ -151,7 +151,7 @@ class Checkpoints:
 
     def _restore_account(self, shared: dict[str, Any], own: dict[str, Any]) -> None:
         account, attached, world = self._account, self._attached, self._world
-        account.clock.go_on_from(shared["tokens"], shared["seconds"])
+        account.clock.resume_totals(shared["tokens"], shared["seconds"])
         account.clock.restore(own["clock"])
         account.interface.restore(own["interface"])
         attached.seconds = own["optimizer_seconds"]

@@ -19,7 +19,7 @@ class RunClock:
     def __init__(self, timer: StepTimer) -> None:
         self._timer, self._traffic = timer, timer.traffic
         self.tokens = 0
-        self.aside = {"evaluation_seconds": 0.0, "checkpoint_seconds": 0.0}
+        self.overhead_seconds = {"evaluation_seconds": 0.0, "checkpoint_seconds": 0.0}
         self._seconds_before, self._exposed_before = 0.0, 0.0
         self._causes_before: dict[str, float] = {}
         self.start(0)
@@ -58,24 +58,24 @@ class RunClock:
             self._traffic.count_stalls()
             seconds = self._timer.clock() - start
             busy = seconds - (self._traffic.exposed_seconds - waited)
-            self.aside[f"{what}_seconds"] += busy
+            self.overhead_seconds[f"{what}_seconds"] += busy
             self._timer.set_aside(busy)
             if what == "evaluation":
                 self._logged_at += seconds
 
     def state(self) -> dict[str, Any]:
-        return {"traffic": self._traffic.state(), "aside": self.aside, "waits": dict(self._traffic.causes)}
+        return {"traffic": self._traffic.state(), "aside": self.overhead_seconds, "waits": dict(self._traffic.causes)}
 
     def jump_to(self, seconds: float) -> None:
         """Sets the time while the clock runs."""
         self._seconds_before += seconds - self.seconds
 
-    def go_on_from(self, tokens: int, seconds: float) -> None:
+    def resume_totals(self, tokens: int, seconds: float) -> None:
         self.tokens, self._seconds_before = tokens, seconds
 
     def restore(self, state: dict[str, Any]) -> None:
         self._traffic.restore(state["traffic"])
-        self._exposed_before, self.aside = state["traffic"]["exposed_seconds"], state["aside"]
+        self._exposed_before, self.overhead_seconds = state["traffic"]["exposed_seconds"], state["aside"]
         self._causes_before = state.get("waits", {})
         self._traffic.causes = dict(self._causes_before)
 

@@ -26,7 +26,7 @@ from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import choose_device, start_cpu, start_world
 from disttrain.worlds.process.waiting import WaitWatch
 
-OF_THE_HOST = (
+HOST_SETTINGS = (
     "run.",
     "launch.interface",
     "launch.threads",
@@ -178,7 +178,7 @@ def introduce(world: World, **metadata: Any) -> list[dict[str, Any]]:
 
 def shared_settings(config: RunConfig, elastic: bool = False) -> dict[str, Any]:
     """Returns the settings that must be equal on all hosts, by their dotted keys."""
-    settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(OF_THE_HOST)}
+    settings = {key: value for key, value in _by_key(config.model_dump(mode="json")).items() if not key.startswith(HOST_SETTINGS)}
     if config.training.own_data:
         settings = {key: value for key, value in settings.items() if not key.startswith("data.") or key in SHARED_DATA_KEYS}
     if elastic:  # the workers of other runs choose together
@@ -213,19 +213,19 @@ def _claim_together(world: TorchWorld, folder: RunFolder, token: str, resumes: b
     Workers that see worker 0's marker file share its folder. The others are grouped by ``paths``, which name host and folder.
     """
     marker = folder.path / f".start-{token}"
-    told_alike(world, lambda: folder.claim(resumes), acts=world.rank == 0)
+    run_and_share(world, lambda: folder.claim(resumes), acts=world.rank == 0)
     if world.rank == 0:
         marker.touch()
     world.exchange_metadata({})  # a barrier: the marker file exists from here on
     sees = world.exchange_metadata({"sees": marker.exists()})
     places = ["worker 0's folder" if each["sees"] else path for each, path in zip(sees, paths, strict=True)]
     members = [rank for rank, place in enumerate(places) if place == places[world.rank]]
-    told_alike(world, lambda: folder.claim(resumes), acts=members[0] == world.rank != 0)
+    run_and_share(world, lambda: folder.claim(resumes), acts=members[0] == world.rank != 0)
     marker.unlink(missing_ok=True)
     return members
 
 
-def told_alike(world: World, act: Callable[[], Any], acts: bool) -> Any:
+def run_and_share(world: World, act: Callable[[], Any], acts: bool) -> Any:
     """Calls ``act`` on the workers where ``acts`` is true, and returns worker 0's result on all workers.
 
     If ``act`` raises a UserError on any worker, all workers raise it.

@@ -35,7 +35,7 @@ def refuse_other_function(world: World, metadata: Mapping[str, Any], subject: st
     refuse_differences(world, subject, metadata, cure, only_common=True)
 
 
-def model_facts(module: nn.Module) -> dict[str, Any]:
+def model_metadata(module: nn.Module) -> dict[str, Any]:
     return _adapter_metadata(module) | _config_metadata(module)
 
 
@@ -56,7 +56,7 @@ def _config_metadata(module: nn.Module) -> dict[str, Any]:
     return {} if config is None else {f"the model's {key}": value for key, value in _settings(config.to_dict()).items()}
 
 
-def tokenizer_facts(processor: Any) -> dict[str, str]:
+def tokenizer_metadata(processor: Any) -> dict[str, str]:
     """Returns hashes of the vocabulary and chat template of a tokenizer of transformers, or of a processor that has one."""
     tokenizer = getattr(processor, "tokenizer", processor)
     if not hasattr(tokenizer, "get_vocab"):

@@ -66,7 +66,7 @@ class Results:
         self.recorder = None
         self.open(account, account.step - 1)
 
-    def note_table(self, account: Account) -> None:
+    def write_shares_if_changed(self, account: Account) -> None:
         """Writes ``shares.json`` if the workers' shares or pace have changed."""
         table = account.attached.balancer.table
         state = (len(table.shares), table.shares[-1:], len(table.pace), table.pace[-1:], self._world.leads)

@@ -32,7 +32,7 @@ from disttrain.training.worker.assembly import batch_rules
 from disttrain.training.worker.checkpoints import Checkpoints
 from disttrain.training.worker.counters import InterfaceCounter
 from disttrain.training.worker.handshake import Handshake
-from disttrain.training.worker.model_function import model_facts, refuse_other_function
+from disttrain.training.worker.model_function import model_metadata, refuse_other_function
 from disttrain.training.worker.process import WorkerProcess
 from disttrain.training.worker.rescue import forget_rescue, rescue
 from disttrain.training.worker.results import Results
@@ -92,7 +92,7 @@ class Session:
         self._merged_at: int | None = None
         self._has_the_result = self._is_closed = False
         self._recorded = 0
-        self.site_rows: dict[int, Tensor] = {}  # the sums of each site's last validation on its own data
+        self.site_validation_sums: dict[int, Tensor] = {}  # the sums of each site's last validation on its own data
         self.scores: dict[str, float] = {}  # the metrics over all sites, which choose the best weights
         self.num_sharing_data = 1  # the workers with the same own data as this one; those data count once
         self.precision = Precision(*world.site.from_leader(lambda: config.precision_on(self.device)))
@@ -116,7 +116,7 @@ class Session:
         config, world = self.config, self.world
         self._process.initialise(config, module)
         if world.elastic or world.size > 1:
-            refuse_other_function(world, model_facts(module))
+            refuse_other_function(world, model_metadata(module))
         passes, precision = self._summed_passes, self.precision
         self.attached = self._process.assemble(config, self.strategy, world, module, optimizer, scaler, passes, precision)
         if scaler is not None and scaler.is_enabled():
@@ -130,7 +130,9 @@ class Session:
         is_timed_by_sleep = bool(config.launch.emulated_speeds or config.launch.emulated_sample_time)
         self.attached.balancer.begin(config.training.pace, rules, self._results.say_locally, trusts_clock=is_timed_by_sleep)
         if (member := self.account.member) is not None:
-            member.listen(self.stopping.asked, stops_all=bool(member.log.run_state.spec.config) and member.log.is_neighbour(0))
+            member.watch_stop_requests(
+                self.stopping.asked, stops_all=bool(member.log.run_state.spec.config) and member.log.is_neighbour(0)
+            )
             member.write_rounds_to(self.folder)
             if member.ticks is not None and member.log.run_state.spec.config:  # so stop_after is the same on all
                 member.ticks.planned_end = self.stopping.at
@@ -160,9 +162,9 @@ class Session:
         self._join()
         self._recorded = self.step
         self.should_stop = self.step >= self.stopping.at
-        self.attached.status.keep_records(self.config.recording.log_every, self.stopping.at, self.step)
+        self.attached.status.start_logging(self.config.recording.log_every, self.stopping.at, self.step)
         self._results.open(account, self.step)
-        self._results.note_table(account)
+        self._results.write_shares_if_changed(account)
         account.clock.start(self.step)
         self._tracing.begin(self.step)
         self.display.advance(self.step)
@@ -201,7 +203,7 @@ class Session:
         """Makes a step without training, in which the strategy only follows the other workers."""
         optimizer: Any = self.attached.optimizer
         optimizer.step(*[lambda: torch.zeros(1, device="cpu")] * isinstance(self.strategy, ForwardOnly))
-        if self.attached.steps_with_the_mean:
+        if self.attached.averages_gradients_in_step:
             optimizer.zero_grad()
 
     def record(self, loss: Tensor | float | None, tokens: int = 0, log: bool = False, **metrics: float) -> None:
@@ -242,7 +244,7 @@ class Session:
         step, counts, status = self.step, self.attached.counts, self.attached.status
         self._recorded = step
         self.display.advance(step)
-        self._results.note_table(self.account)
+        self._results.write_shares_if_changed(self.account)
         if counts.updates == 1:
             self._checkpoints.state.check_the_optimizer()
         stops, is_finished = self._from_leader(lambda: (status.stop, status.finished))
@@ -325,7 +327,7 @@ class Session:
             wait_for_the_summary(member.world)
         summary = self._write_results(module)
         if member is not None:
-            member.say_goodbye(is_done=self.step >= self.stopping.at)
+            member.leave_after_last_step(is_done=self.step >= self.stopping.at)
         if elastic is not None and elastic.recovery.failure:
             raise SiteDiverged(f"{elastic.recovery.failure}. The last sound model is saved in {self.folder.path}")
         return summary

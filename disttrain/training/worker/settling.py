@@ -11,7 +11,7 @@ from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import AutoConfig, DDPConfig
 from disttrain.training.config import RunConfig, load_config
-from disttrain.training.worker.handshake import Handshake, told_alike
+from disttrain.training.worker.handshake import Handshake, run_and_share
 
 
 def check_files(config: RunConfig) -> None:
@@ -38,7 +38,7 @@ def settle_model(config: RunConfig, handshake: Handshake) -> RunConfig:
             metadata["revisions"] = model.model_dump(include={"revision", "base_revision"})
     except UserError as error:
         metadata["obstacle"] = str(error)
-    first = handshake.world.exchange_metadata(metadata)[0]  # not `told_alike`: elastic runs keep one answer per set of keys
+    first = handshake.world.exchange_metadata(metadata)[0]  # not `run_and_share`: elastic runs keep one answer per set of keys
     if first["obstacle"]:
         raise UserError(first["obstacle"])
     return config.model_copy(update={"model": config.model.model_copy(update=first["revisions"])})
@@ -66,7 +66,7 @@ def settle_strategy(config: RunConfig, handshake: Handshake) -> RunConfig:
     auto, world = config.strategy, handshake.world
     if not isinstance(auto, AutoConfig) or world.elastic:
         return config
-    strategy = told_alike(world, lambda: strategy_of(handshake.folder), acts=handshake.resumes and world.rank == 0)
+    strategy = run_and_share(world, lambda: strategy_of(handshake.folder), acts=handshake.resumes and world.rank == 0)
     if strategy is None and world.size == 1:
         strategy = DDPConfig(buffers=auto.buffers, find_unused_parameters=auto.find_unused_parameters).model_dump(mode="json")
     if strategy is None or strategy["name"] == auto.name:

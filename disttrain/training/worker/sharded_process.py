@@ -15,7 +15,7 @@ from disttrain.core.parameters import is_sharded, sha256_of, sharded_parts
 from disttrain.core.random import Stream, key
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.base import Sharded
+from disttrain.driver.sharded.base import ShardedBase
 from disttrain.driver.sharded.building import shard
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.model import start_from_one_model
@@ -145,16 +145,16 @@ class ShardedProcess(WorkerProcess):
             refuse_differences(world, "weights", {"the first weights": f"hash {digest[:16]}"}, cure)
         return attached
 
-    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> Sharded:
+    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> ShardedBase:
         if not isinstance(config.strategy, DDPConfig):
             return ShardedSite(module, strategy, ShardedPart(module, config.strategy, self._site), world, config.training.seed)
-        attached = Sharded.alone(module, strategy, world)
+        attached = ShardedBase.alone(module, strategy, world)
         if self._spans_hosts:
             count_exchanges(module, self._mesh, world.traffic)
         return attached
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
-        assert isinstance(attached, Sharded)
+        assert isinstance(attached, ShardedBase)
         return ShardedState(attached, kept, self._site)
 
     def seed(self, seed: int) -> int:
@@ -172,7 +172,7 @@ class ShardedProcess(WorkerProcess):
         if is_asked:
             self._stop_request.signal = self._stop_request.signal or "SIGTERM"
         if is_finished and not stopping.wish:
-            stopping.call_finished("another process called run.stop()")
+            stopping.request_finish("another process called run.stop()")
 
     def reduce_loss(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
         own = [0.0 if loss is None else loss.item() if isinstance(loss, Tensor) else loss, loss is not None, tokens]

@@ -15,7 +15,7 @@ MODELS_IN_A_HEAP = 8
 shrinks."""
 
 
-def cures(has_shards: bool) -> str:
+def out_of_memory_advice(has_shards: bool) -> str:
     """Returns the advice for a user whose run has failed for lack of memory."""
     divide = "divide the model among several GPUs with training.sharding=fsdp"
     if has_shards:

@@ -104,20 +104,20 @@ class Rendezvous:
             waited = time.monotonic() - start
             if waited > self._timeout_seconds:
                 raise RuntimeError(f"Timed out waiting {waited:.0f} s for {waiting.names(absent)} to start")
-            if waited > waiting.PATIENCE_SECONDS and not has_warned:
+            if waited > waiting.WARN_AFTER_SECONDS and not has_warned:
                 who, limit = waiting.names(absent), self._timeout_seconds
                 logger.warning(f"worker {self._rank} has waited {waited:.0f} s for {who} to start; it gives up after {limit:g} s")
                 has_warned = True
             time.sleep(min(LONGEST_PAUSE_SECONDS, max(FIRST_PAUSE_SECONDS, waited / 20)))
 
 
-def at_the_launcher(info: RankInfo, timeout: timedelta) -> Rendezvous:
+def launcher_rendezvous(info: RankInfo, timeout: timedelta) -> Rendezvous:
     """Meets all workers in the store that the environment names. Worker 0 serves it if the launcher does not."""
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     serves = info.rank == 0 and not _launcher_serves()
     advice = "is it running, and does its firewall let that port through?"
-    late = f"worker {info.rank} has waited {waiting.PATIENCE_SECONDS:g} s for the first host at {host}, port {port}: {advice}"
-    reminder = threading.Timer(waiting.PATIENCE_SECONDS, logger.warning, [late])
+    late = f"worker {info.rank} has waited {waiting.WARN_AFTER_SECONDS:g} s for the first host at {host}, port {port}: {advice}"
+    reminder = threading.Timer(waiting.WARN_AFTER_SECONDS, logger.warning, [late])
     reminder.start()
     try:
         store = TCPStore(host, port, is_master=serves, timeout=timeout, wait_for_workers=False, multi_tenant=True)
@@ -194,4 +194,4 @@ def prepare_gloo(group: ProcessGroup | None = None) -> None:
             ranks = dist.get_process_group_ranks(group)
             connect_hosts(Rendezvous(default_store(), dist.get_rank(), ranks, timeout_of(group) or MEETING))
     elif _launcher_serves() and not (info := RankInfo.from_environment()).one_host:
-        connect_hosts(at_the_launcher(info, MEETING))
+        connect_hosts(launcher_rendezvous(info, MEETING))

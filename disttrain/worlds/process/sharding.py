@@ -10,7 +10,7 @@ import torch.distributed as dist
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.network import listen_on
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.rendezvous import at_the_launcher
+from disttrain.worlds.process.rendezvous import launcher_rendezvous
 from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.world import CPU
 
@@ -52,7 +52,7 @@ def bound_mesh(device: torch.device, timeout: timedelta) -> Any:
 
     info, gpu = RankInfo.from_environment(), device if device.type == "cuda" else None
     listen_on(None, info.one_host)
-    store: Any = dist.HashStore() if info.launcher == "none" else at_the_launcher(info, timeout).store  # type: ignore[attr-defined]
+    store: Any = dist.HashStore() if info.launcher == "none" else launcher_rendezvous(info, timeout).store  # type: ignore[attr-defined]
     backend = "nccl" if gpu else "gloo"
     dist.init_process_group(backend, timeout=timeout, store=store, rank=info.rank, world_size=info.world_size, device_id=gpu)
     return init_device_mesh(device.type, (info.world_size,))

@@ -247,9 +247,9 @@ def describe(error: BaseException, has_shards: bool = False) -> tuple[str, str]:
     if found := NOT_DETERMINISTIC.search(first_line):
         first_line = f"{found[1]} has no deterministic version: replace it, or set training.deterministic=false"
     if lacks_memory(error) and "torch" in sys.modules:  # otherwise importing torch is what has failed
-        from disttrain.worlds.process.memory import cures
+        from disttrain.worlds.process.memory import out_of_memory_advice
 
-        first_line = f"{first_line or 'out of memory.'} {cures(has_shards)}"
+        first_line = f"{first_line or 'out of memory.'} {out_of_memory_advice(has_shards)}"
     if "on the same device" in first_line or "on the expected device" in first_line:
         first_line += "; move every batch to run.device"
     return "error", f"{type(error).__name__}: {first_line}"

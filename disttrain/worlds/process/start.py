@@ -21,7 +21,7 @@ from disttrain.core.log import logger
 from disttrain.worlds import ElasticWorld, TorchWorld
 from disttrain.worlds.process.network import gloo_on, listen_on, loopback
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.rendezvous import at_the_launcher, connect_hosts, prepare_gloo
+from disttrain.worlds.process.rendezvous import connect_hosts, launcher_rendezvous, prepare_gloo
 from disttrain.worlds.process_groups import BOTH
 from disttrain.worlds.world import CPU, World
 
@@ -112,7 +112,7 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
     if info.launcher == "none":
         store: Any = dist.HashStore()  # type: ignore[attr-defined]
     else:
-        rendezvous = at_the_launcher(info, timeout)
+        rendezvous = launcher_rendezvous(info, timeout)
         store = rendezvous.store
         if not info.one_host:
             connect_hosts(rendezvous)

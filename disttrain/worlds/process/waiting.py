@@ -17,7 +17,7 @@ from disttrain.core.log import logger
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.key_value_stores import PrefixStore, default_store
 
-PATIENCE_SECONDS = 10.0
+WARN_AFTER_SECONDS = 10.0
 """The length of a wait after which a worker logs a warning."""
 POLLS = 10
 """The watcher's polls within that time. Once a wait has lasted half of that time, each poll increments the counter."""
@@ -56,12 +56,12 @@ class WaitWatch:
 
     def _watch(self) -> None:
         while (waited := self._waited()) is not None:
-            if waited >= PATIENCE_SECONDS:
+            if waited >= WARN_AFTER_SECONDS:
                 self._warn(waited)
-            if waited >= PATIENCE_SECONDS / 2 and not (self._poller and self._poller.is_alive()):
+            if waited >= WARN_AFTER_SECONDS / 2 and not (self._poller and self._poller.is_alive()):
                 self._poller = threading.Thread(target=self._poll_store, daemon=True)  # it hangs if the first host is cut off
                 self._poller.start()
-            time.sleep(PATIENCE_SECONDS / POLLS)
+            time.sleep(WARN_AFTER_SECONDS / POLLS)
 
     def _waited(self) -> float | None:
         traffic = self._traffic()
@@ -84,7 +84,7 @@ class WaitWatch:
                     self._changed_at[rank] = time.monotonic()
 
     def _reason(self) -> str:
-        lately = time.monotonic() - 3 * PATIENCE_SECONDS / POLLS
+        lately = time.monotonic() - 3 * WARN_AFTER_SECONDS / POLLS
         still = [rank for rank in self._hosts if self._changed_at.get(rank, lately) <= lately]
         if self._rank in still:
             first = min(rank for rank in self._hosts if rank != self._rank)

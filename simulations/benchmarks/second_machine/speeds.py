@@ -2,7 +2,7 @@
 
 from statistics import fmean
 
-from disttrain.cli.planning.choice import Situation, Worker, forecast_of_auto
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast_of_auto
 from disttrain.cli.planning.prediction import Link
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.strategy import FIRST_STEPS, Auto
@@ -46,6 +46,8 @@ def promised(training: Training) -> tuple[Speedup, Speedup]:
     """Returns what ``auto`` says after its first steps, and what ``plan`` says."""
     strategy = _after_its_choice(training)
     worker = Worker(STEP_SECONDS, Link(training.budget * strategy.layout.numel / STEP_SECONDS, measured=False))
-    planned = forecast_of_auto(Situation(strategy.layout, (worker,) * training.workers, training.case.optimizer, training.steps))
+    planned = forecast_of_auto(
+        ForecastInputs(strategy.layout, (worker,) * training.workers, training.case.optimizer, training.steps)
+    )
     assert planned.worth is not None
     return strategy.worth, planned.worth

@@ -10,7 +10,7 @@ from functools import partial
 import psutil
 import pytest
 
-from disttrain.cli.launch.supervision import public_reason_of, reason_of
+from disttrain.cli.launch.supervision import failure_reason, public_failure_reason
 from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.messages import Notice, Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
@@ -239,8 +239,8 @@ def test_an_errors_text_stays_on_its_host(tmp_path, error, told):
     (tmp_path / "logs/rank0.log").write_text(ROW)
     if error is not None:
         report_failure(error, RankInfo(), tmp_path)
-    assert ROW in reason_of(0, 1, tmp_path)
-    assert public_reason_of(0, 1, tmp_path) == told
+    assert ROW in failure_reason(0, 1, tmp_path)
+    assert public_failure_reason(0, 1, tmp_path) == told
 
 
 def test_nothing_in_a_notice_or_a_record_steers_a_terminal_and_the_record_keeps_its_digest(caplog):
@@ -248,5 +248,5 @@ def test_nothing_in_a_notice_or_a_record_steers_a_terminal_and_the_record_keeps_
     record = Record.decode(Record(number=1, members=[0], lost={1: STEERING}).encode())
     assert record.lost == {1: STEERING}
     with closing(RunState.open(MemoryStore(), None, new_spec(2))) as run_state, caplog.at_level(logging.INFO):
-        RoundAnnouncer(run_state, 0).tell_of_others(run_state.newest, record)
+        RoundAnnouncer(run_state, 0).announce_others(run_state.newest, record)
     assert "is lost: a [2J  b c;" in caplog.text

@@ -29,7 +29,7 @@ LONG = ("strategy.name=thin_link", "training.steps=100000", "training.validate_e
 
 def impatient(main, *arguments):
     reachability.PROBE_SECONDS = 3.0
-    waiting.PATIENCE_SECONDS = 4.0
+    waiting.WARN_AFTER_SECONDS = 4.0
     main(arguments)
 
 

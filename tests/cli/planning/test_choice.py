@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from disttrain.cli.planning.choice import Situation, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
 from disttrain.cli.planning.command import advice, better_row
 from disttrain.cli.planning.prediction import Link, rehearse
 from disttrain.compression import PowerSGD
@@ -25,7 +25,7 @@ def situation(budget, speeds=(1, 1), layout=SMALL, steps=2_000):
     budgets = budget if isinstance(budget, tuple) else [budget] * len(speeds)
     links = [Link(each * layout.numel / STEP) for each in budgets]
     workers = (Worker(STEP * max(speeds) / speed, link) for speed, link in zip(speeds, links, strict=True))
-    return Situation(layout, tuple(workers), "muon", steps)
+    return ForecastInputs(layout, tuple(workers), "muon", steps)
 
 
 def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from disttrain.cli.planning.command import load_subject, plan
+from disttrain.cli.planning.command import load_config_or_model, plan
 from disttrain.strategies.auto.speedup import speedup_of_rounds
 from tests.cli.planning.test_sharding import CONFIG
 
@@ -12,7 +12,13 @@ from tests.cli.planning.test_sharding import CONFIG
 @pytest.fixture
 def said(capsys):
     def for_workers(workers):
-        plan(load_subject(str(CONFIG), ["training.batch_size=64", "training.steps=2000"], "1s"), workers, "5mbit", None, "1s")
+        plan(
+            load_config_or_model(str(CONFIG), ["training.batch_size=64", "training.steps=2000"], "1s"),
+            workers,
+            "5mbit",
+            None,
+            "1s",
+        )
         return " ".join(capsys.readouterr().out.split())
 
     return for_workers

@@ -8,7 +8,7 @@ import sys
 import pytest
 import torch
 
-from disttrain.cli.planning.memory import MemoryEstimate, MemoryItem, of_a_trial, of_an_outline, outline_of
+from disttrain.cli.planning.memory import MemoryEstimate, MemoryItem, estimate_from_outline, estimate_from_trial, outline_of
 from disttrain.cli.planning.trial import Trial
 from disttrain.training.config import load_config
 from disttrain.training.simulation.memory import activation_bytes
@@ -38,8 +38,8 @@ def test_a_plan_without_weights_tells_what_real_steps_hold(tmp_path, settings):
     config = load_config(write_config(tmp_path), settings).config
     trial = Trial(config, 2, CPU)
     trial.step()
-    found = sizes_of(of_an_outline(config, outline_of(config, lambda: trial.task, CPU), None, 2, CPU))
-    assert found == sizes_of(of_a_trial(trial, CPU))
+    found = sizes_of(estimate_from_outline(config, outline_of(config, lambda: trial.task, CPU), None, 2, CPU))
+    assert found == sizes_of(estimate_from_trial(trial, CPU))
     assert found["weights"] == found["gradients"] == 4 * trial.attached.strategy.layout.numel
     assert found.get("reference") == (found["weights"] if PREFERENCE[1] in settings else None)
     kept = activation_bytes(trial.attached.module, trial.objective, trial.batch, trial.autocast)
@@ -53,7 +53,7 @@ def test_the_activations_of_a_classifier_are_measured_or_not_known(capsys, tmp_p
     assert re.search(r"^activations +\? +not known", output, re.MULTILINE)
     assert "fits      if the activations need less than" in output
     trial = Trial(load_config(tmp_path / "cnn.yaml").config, 2, CPU)
-    part = of_a_trial(trial, CPU).parts["activations"]
+    part = estimate_from_trial(trial, CPU).parts["activations"]
     assert part.origin.startswith("measured")
     assert part.size > trial.batch[0].nbytes
 
@@ -88,7 +88,7 @@ def test_a_plan_for_a_card_takes_the_defaults_of_a_gpu(tmp_path):
 
     def memory(device, *settings):
         config = load_config(tmp_path / "run.yaml", settings).config
-        return of_an_outline(config, outline_of(config, None, device), None, 2, device)
+        return estimate_from_outline(config, outline_of(config, None, device), None, 2, device)
 
     gpu, lora = torch.device("cuda"), "model.lora.rank=16"
     linear, rest = 2 * (4 * 4096**2 + 3 * 4096 * 11008), (2 * 32000 + 5) * 4096
@@ -96,7 +96,7 @@ def test_a_plan_for_a_card_takes_the_defaults_of_a_gpu(tmp_path):
     on_gpu, on_cpu = memory(gpu, lora), memory(CPU, lora)
     assert 2 * sizes_of(on_gpu)["base"] == sizes_of(on_cpu)["base"] == 4 * (linear + rest)
     assert ["checkpointing" in each.parts["activations"].origin for each in (on_gpu, on_cpu)] == [True, False]
-    assert on_gpu.cures[-2:] == ["set model.lora.base_bits=4", "lower data.sequence_length"]
+    assert on_gpu.remedies[-2:] == ["set model.lora.base_bits=4", "lower data.sequence_length"]
     assert sizes_of(memory(gpu, lora, "model.lora.base_bits=4"))["base"] == linear * 4.5 / 8 + 2 * rest
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.cli.planning.prediction import BACKWARD_SHARE, ComputeEvent, Link, Send, Wait, buckets, rehearse, replay
+from disttrain.cli.planning.prediction import BACKWARD_SHARE, ComputeEvent, Link, SendEvent, WaitEvent, buckets, rehearse, replay
 from disttrain.core.parameters import FlatParameters
 from disttrain.strategies import strategies
 from disttrain.strategies.local_updates.diloco import LocalSGDConfig, StreamingDiLoCoConfig
@@ -29,12 +29,12 @@ def rehearsal(config, module=None, workers=2):
 @pytest.mark.parametrize(
     ("events", "seconds"),
     [
-        ([ComputeEvent(1), Send(0, 5), Wait(0)], 15),
-        ([Send(0, 5), ComputeEvent(1), Wait(0)], 10),  # hidden
-        ([Send(0, 15), ComputeEvent(1), Wait(0)], 15),
-        ([Send(0, 15), ComputeEvent(0.5), Wait(0), ComputeEvent(0.5)], 20),
-        ([Send(0, 5), Send(1, 5), Wait(1)], 10),  # one after another
-        ([Send(0, 5), ComputeEvent(1), Send(1, 5), Wait(0), Wait(1)], 15),  # the link stood still in between
+        ([ComputeEvent(1), SendEvent(0, 5), WaitEvent(0)], 15),
+        ([SendEvent(0, 5), ComputeEvent(1), WaitEvent(0)], 10),  # hidden
+        ([SendEvent(0, 15), ComputeEvent(1), WaitEvent(0)], 15),
+        ([SendEvent(0, 15), ComputeEvent(0.5), WaitEvent(0), ComputeEvent(0.5)], 20),
+        ([SendEvent(0, 5), SendEvent(1, 5), WaitEvent(1)], 10),  # one after another
+        ([SendEvent(0, 5), ComputeEvent(1), SendEvent(1, 5), WaitEvent(0), WaitEvent(1)], 15),  # the link stood still in between
     ],
 )
 def test_a_worker_waits_only_for_what_is_not_there_yet(events, seconds):
@@ -42,13 +42,13 @@ def test_a_worker_waits_only_for_what_is_not_there_yet(events, seconds):
 
 
 def test_every_hop_takes_the_latency_and_headers_take_a_part_of_the_bandwidth():
-    assert replay([Send(0, 12, hops=3), Wait(0)], 1, Link(8, latency_seconds=2)) == 18
-    assert replay([Send(0, 12), Wait(0)], 1, Link(8, measured=False)) == pytest.approx(12 / 0.95)
+    assert replay([SendEvent(0, 12, hops=3), WaitEvent(0)], 1, Link(8, latency_seconds=2)) == 18
+    assert replay([SendEvent(0, 12), WaitEvent(0)], 1, Link(8, measured=False)) == pytest.approx(12 / 0.95)
 
 
 @pytest.mark.parametrize(("name", "hops"), [("ddp", 2 * 4), ("ddp_cast", 2)])
 def test_only_a_ring_passes_messages_on_from_worker_to_worker(name, hops):
-    assert [event.hops for event in rehearsal(strategies[name](), workers=5).events if isinstance(event, Send)] == [hops] * 3
+    assert [event.hops for event in rehearsal(strategies[name](), workers=5).events if isinstance(event, SendEvent)] == [hops] * 3
 
 
 @pytest.mark.parametrize("compute", [0.1, 1.0, 10.0])
@@ -89,4 +89,6 @@ def test_a_rehearsal_sends_what_the_first_worker_of_a_simulation_sends(name, wor
     before = world.traffic.wire_bytes
     for _ in range(rehearsed.steps):
         engine.step(torch.randn_like(replicas.x))
-    assert sum(event.wire_bytes for event in rehearsed.events if isinstance(event, Send)) == world.traffic.wire_bytes - before
+    assert (
+        sum(event.wire_bytes for event in rehearsed.events if isinstance(event, SendEvent)) == world.traffic.wire_bytes - before
+    )

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from disttrain.cli.planning.choice import rehearsal_of
-from disttrain.cli.planning.command import load_subject, plan
-from disttrain.cli.planning.memory import of_an_outline, outline_of
+from disttrain.cli.planning.command import load_config_or_model, plan
+from disttrain.cli.planning.memory import estimate_from_outline, outline_of
 from disttrain.cli.planning.prediction import Link
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
@@ -25,7 +25,7 @@ LARGE = ("model.width=2048", "model.layers=16", "model.heads=16", "optimizer.nam
 
 def test_a_model_fits_on_as_many_devices_as_were_advised_and_not_on_fewer(capsys):
     def said(*settings, workers=2, devices=None):
-        plan(load_subject(str(CONFIG), [*LARGE, *settings], "1s"), workers, None, None, "1s", None, "12GB", devices)
+        plan(load_config_or_model(str(CONFIG), [*LARGE, *settings], "1s"), workers, None, None, "1s", None, "12GB", devices)
         return " ".join(capsys.readouterr().out.split())
 
     devices = int(re.search(r"training.sharding=fsdp, it fits on (\d+) such", said())[1])
@@ -61,7 +61,7 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
 
 def test_sharded_workers_are_advised_rounds_on_any_link(capsys):
     settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
-    plan(load_subject(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, None, 2)
+    plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, None, 2)
     said = " ".join(capsys.readouterr().out.split())
     assert "take strategy.name=thin_link" in said
     assert "ddp" not in said
@@ -72,7 +72,7 @@ def test_copies_in_16_bits_are_counted_for_one_block_and_not_divided_with_the_sa
         settings = ["model.name=gpt", "model.width=1024", f"model.layers={layers}", "data.sequence_length=4"]
         config = load_config(CONFIG, [*settings, "training.batch_size=1", f"training.precision={precision}"]).config
         task, gpu = TokenTask(256, 4), torch.device("cuda")
-        return of_an_outline(config, outline_of(config, lambda: task, gpu), lambda: task, 1, gpu).sharded(8).parts
+        return estimate_from_outline(config, outline_of(config, lambda: task, gpu), lambda: task, 1, gpu).sharded(8).parts
 
     for layers in (2, 32):
         parts = on_each_of_eight(layers, "bf16")

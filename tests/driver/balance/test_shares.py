@@ -70,7 +70,7 @@ def test_shares_follow_the_speeds_and_are_told_and_recorded(balancer_of, config_
     attached = SimpleNamespace(strategy=strategy, world=strategy.world, balancer=balancer, counts=balancer.counts, status=status)
     account = Account(attached, "ddp")
     results = Results(config_of(), RunFolder(tmp_path), account.world)
-    results.note_table(account)
+    results.write_shares_if_changed(account)
     assert (balancer.strategy.work, balancer.strategy.context.gradient_weights) == (None, None)
     assert not (tmp_path / "shares.json").exists()
     assert decide(balancer, 8, 30, 10) == [8, 24]
@@ -87,7 +87,7 @@ def test_shares_follow_the_speeds_and_are_told_and_recorded(balancer_of, config_
         "samples; the shares are 8 : 24 now",
         "step 24: workers are about equally fast again, and get 16 samples each",
     ]
-    results.note_table(account)
+    results.write_shares_if_changed(account)
     again = config_of(f"training.shares={tmp_path}")
     assert (again.training.shares, again.training.pace) == (((9, (8, 24)), (25, ())), "equal")
     (tmp_path / "stored.yaml").write_text(dump(again))
@@ -108,7 +108,7 @@ def test_beside_a_worker_whose_batches_have_one_size_all_reach_its_decisions(bal
     for balancer in (whole, sharded):
         for step in range(8, 80, 8):
             balancer.counts.steps = step
-            balancer.hear({0: Effort(10**6, 0, 8, 128, 1), 1: Effort(4 * 10**6, 0, 8, 128, 1, ONE_SIZE)})
+            balancer.receive_efforts({0: Effort(10**6, 0, 8, 128, 1), 1: Effort(4 * 10**6, 0, 8, 128, 1, ONE_SIZE)})
     assert whole.table.usual(80).is_even
     assert whole.table.pace
     assert whole.table.pace == sharded.table.pace

@@ -75,21 +75,21 @@ def balanced(**settings):
     return balancer, strategy, words
 
 
-def hear(balancer, *step_seconds, steps=(8, 8), may_skip=1):
-    balancer.hear({worker: Effort(round(1e6 * steps[worker] * each), 0, steps[worker], steps[worker], may_skip)
+def receive_efforts(balancer, *step_seconds, steps=(8, 8), may_skip=1):
+    balancer.receive_efforts({worker: Effort(round(1e6 * steps[worker] * each), 0, steps[worker], steps[worker], may_skip)
                for worker, each in enumerate(step_seconds)})  # fmt: skip
 
 
 def test_a_slower_worker_counts_by_its_steps_and_is_told_why():
     balancer, strategy, words = balanced()
-    hear(balancer, 0.4, 0.1)
+    receive_efforts(balancer, 0.4, 0.1)
     assert (strategy.work, words) == (None, [])
-    hear(balancer, 0.4, 0.1)
+    receive_efforts(balancer, 0.4, 0.1)
     assert balancer.table.pace == [(1, (240, FULL))]
     assert strategy.work.tolist() == [0.24, 1]
     assert "this worker (0) takes 0.4 s for a step, 4.0 times as long" in words[0]
     for _ in range(2):
-        hear(balancer, 0.4, 0.4, steps=(2, 8))
+        receive_efforts(balancer, 0.4, 0.4, steps=(2, 8))
     assert (strategy.work, balancer.table.has_skips(1)) == (None, False)
     assert "keeps up again" in words[-1]
 
@@ -98,7 +98,7 @@ def test_a_slower_worker_counts_by_its_steps_and_is_told_why():
 def test_a_worker_that_skips_steps_is_told_what_becomes_of_its_own_data(seconds):
     balancer, _, words = balanced()
     for _ in range(2):
-        hear(balancer, seconds, 0.1)
+        receive_efforts(balancer, seconds, 0.1)
     assert words[0].endswith("Data that only it has count for less. With pace=equal, all make every step")
 
 
@@ -107,7 +107,7 @@ def test_with_own_data_a_slower_worker_makes_every_step_and_counts_by_its_sample
     balancer.keep_own_batches()
     balancer.count_by_data({0: 400, 1: 100}, 400, 4)
     for _ in range(4):
-        hear(balancer, 2.4, 0.1)
+        receive_efforts(balancer, 2.4, 0.1)
     assert (balancer.table.pace, strategy.work.tolist(), len(words)) == ([], [400, 100], 1)
     assert "no other worker has its data" in words[0]
 
@@ -115,7 +115,7 @@ def test_with_own_data_a_slower_worker_makes_every_step_and_counts_by_its_sample
 def test_nobody_skips_steps_if_one_loop_cannot():
     balancer, strategy, words = balanced()
     for _ in range(4):
-        hear(balancer, 0.4, 0.1, may_skip=0)
+        receive_efforts(balancer, 0.4, 0.1, may_skip=0)
     assert (balancer.table.pace, strategy.work, len(words)) == ([], None, 1)
     assert "the loop does not ask" in words[0]
 
@@ -124,7 +124,7 @@ def test_a_lead_within_the_delay_is_no_waiting_for_a_slower_worker():
     balancer, strategy, _ = balanced(period=8, delay=2)
     strategy.world.traffic.exposed_seconds = 100.0
     for own_steps in (3, 2) * 5:
-        hear(balancer, 0.1, 0.32, steps=(8, own_steps))
-    assert balancer.facts()["waiting_for_slower_seconds"] == 0
-    hear(balancer, 0.1, 0.2)
-    assert balancer.facts()["waiting_for_slower_seconds"] == pytest.approx(0.8 - 0.2)
+        receive_efforts(balancer, 0.1, 0.32, steps=(8, own_steps))
+    assert balancer.summary_entries()["waiting_for_slower_seconds"] == 0
+    receive_efforts(balancer, 0.1, 0.2)
+    assert balancer.summary_entries()["waiting_for_slower_seconds"] == pytest.approx(0.8 - 0.2)

@@ -6,7 +6,7 @@ import random
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from disttrain.driver.balance.speeds import Evidence
+from disttrain.driver.balance.speeds import SpeedEvidence
 from disttrain.worlds.timer import Effort
 
 
@@ -18,12 +18,12 @@ def window(*step_seconds, queued=0.0, samples=(16, 16, 16)):
 
 
 def windows_until_a_verdict(evidence, efforts, most=400):
-    return next((number for number in range(1, most) if evidence.hear(efforts)), None)
+    return next((number for number in range(1, most) if evidence.receive_efforts(efforts)), None)
 
 
 @pytest.mark.parametrize(("slower", "windows"), [(10, 2), (3, 2), (2, 3), (1.3, 30), (1.15, None)])
 def test_the_larger_a_difference_the_sooner_it_counts(slower, windows):
-    evidence = Evidence()
+    evidence = SpeedEvidence()
     assert windows_until_a_verdict(evidence, window(0.1, 0.1 * slower)) == windows
     if windows:
         assert evidence.speeds[1].cost / evidence.speeds[0].cost == pytest.approx(slower)
@@ -32,28 +32,28 @@ def test_the_larger_a_difference_the_sooner_it_counts(slower, windows):
 @settings(max_examples=10, deadline=None)
 @given(st.integers(0, 2**32), st.sampled_from([0.002, 0.05, 1.0]))
 def test_noise_and_pauses_leave_equal_workers_equal(seed, seconds):
-    draw, evidence = random.Random(seed), Evidence()
+    draw, evidence = random.Random(seed), SpeedEvidence()
     for number in range(300):
         times = [seconds * draw.uniform(0.85, 1.15) for _ in range(3)]
         times[draw.randrange(3)] += 30 * (number % 7 == 0)
-        assert not evidence.hear(window(*times))
+        assert not evidence.receive_efforts(window(*times))
 
 
 def test_one_pause_and_one_odd_window_are_no_evidence():
-    evidence = Evidence()
-    assert not any(evidence.hear(window(0.01, seconds)) for seconds in (10, 0.03, 0.01))
+    evidence = SpeedEvidence()
+    assert not any(evidence.receive_efforts(window(0.01, seconds)) for seconds in (10, 0.03, 0.01))
 
 
 def test_waiting_for_a_processor_counts_only_after_minutes():
-    assert windows_until_a_verdict(Evidence(), window(0.1, 0.2, queued=0.5)) == 76
+    assert windows_until_a_verdict(SpeedEvidence(), window(0.1, 0.2, queued=0.5)) == 76
 
 
 def test_workers_whose_batches_fit_their_speeds_are_equal():
-    assert windows_until_a_verdict(Evidence(), window(0.1, 0.1, samples=(24, 8))) is None
+    assert windows_until_a_verdict(SpeedEvidence(), window(0.1, 0.1, samples=(24, 8))) is None
 
 
 def test_new_shares_are_no_new_evidence_and_a_recovery_is():
-    evidence = Evidence()
+    evidence = SpeedEvidence()
     windows_until_a_verdict(evidence, window(0.1, 0.3))
     assert windows_until_a_verdict(evidence, window(0.15, 0.15, samples=(24, 8))) is None
     assert windows_until_a_verdict(evidence, window(0.15, 0.05, samples=(24, 8))) == 2
@@ -61,10 +61,10 @@ def test_new_shares_are_no_new_evidence_and_a_recovery_is():
 
 
 def test_the_verdict_follows_who_is_there():
-    evidence = Evidence()
+    evidence = SpeedEvidence()
     efforts = window(0.1, 0.3, 0.2)
     windows_until_a_verdict(evidence, efforts)
-    assert evidence.hear({1: efforts[1], 2: efforts[2], 3: Effort()})
+    assert evidence.receive_efforts({1: efforts[1], 2: efforts[2], 3: Effort()})
     assert evidence.speeds.keys() == {1, 2, 3}
     assert evidence.speeds[3] == evidence.speeds[2], "a newcomer counts as the fastest"
 
@@ -75,29 +75,32 @@ def test_the_verdict_follows_who_is_there():
     ids=["slower", "faster", "alike", "short steps", "busy machine"],
 )
 def test_a_slow_newcomer_with_long_steps_is_judged_at_first_sight(first, newcomer, queued, ratio):
-    evidence, efforts = Evidence(), window(first, newcomer, queued=queued)
-    assert not evidence.hear({0: efforts[0]})
-    assert evidence.hear({0: Effort(), 1: efforts[1]}) == bool(ratio)
+    evidence, efforts = SpeedEvidence(), window(first, newcomer, queued=queued)
+    assert not evidence.receive_efforts({0: efforts[0]})
+    assert evidence.receive_efforts({0: Effort(), 1: efforts[1]}) == bool(ratio)
     assert (evidence.speeds and evidence.speeds[1].cost / evidence.speeds[0].cost) == ratio
 
 
 def test_among_uneven_workers_any_newcomer_is_judged_at_first_sight():
-    evidence = Evidence()
+    evidence = SpeedEvidence()
     windows_until_a_verdict(evidence, window(0.1, 0.3))
-    assert evidence.hear({0: Effort(), 1: Effort(), 2: window(0.1, 0.3, 0.12)[2]})
+    assert evidence.receive_efforts({0: Effort(), 1: Effort(), 2: window(0.1, 0.3, 0.12)[2]})
     assert [each.cost / evidence.speeds[0].cost for each in evidence.speeds.values()] == [1, 3, 1.2]
 
 
 def test_workers_that_begin_together_are_not_judged_at_first_sight():
-    assert windows_until_a_verdict(Evidence(), window(1, 4)) == 2
+    assert windows_until_a_verdict(SpeedEvidence(), window(1, 4)) == 2
 
 
 @settings(max_examples=20, deadline=None)
 @given(st.lists(st.sampled_from([0.1, 0.12, 0.2, 0.5]), min_size=2, max_size=20))
 def test_a_restored_state_reaches_the_same_verdicts(seconds):
-    whole, restored = Evidence(), Evidence()
+    whole, restored = SpeedEvidence(), SpeedEvidence()
     for each in seconds:
         state = json.loads(json.dumps(restored.state()))
-        restored = Evidence()
+        restored = SpeedEvidence()
         restored.restore(state)
-        assert (whole.hear(window(0.1, each)), whole.speeds) == (restored.hear(window(0.1, each)), restored.speeds)
+        assert (whole.receive_efforts(window(0.1, each)), whole.speeds) == (
+            restored.receive_efforts(window(0.1, each)),
+            restored.speeds,
+        )

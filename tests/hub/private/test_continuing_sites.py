@@ -13,7 +13,7 @@ from disttrain.hub.private.continuing import continue_scripts
 from disttrain.hub.store.join_lines import parse_private_hub
 from disttrain.hub.store.joining import OwnHub
 from disttrain.recording.status import text
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from disttrain.recording.summary import summary_lines
 from tests.hub.private.test_sites import FEDAVG, coordinator, enter_all, started, three, train  # noqa: F401
 from tests.training.integrations import sites as threads
@@ -72,7 +72,7 @@ def test_the_steps_of_a_discarded_round_do_not_count(study, coordinator):  # noq
         first, second, *_ = summary_lines(site.exchange.summary(), None)
         assert first.startswith("finished         12 of 16 steps")
         assert second.startswith("discarded        4 steps")
-    view = look(study.open(study.line))
+    view = fetch_view(study.open(study.line))
     assert (view.discarded_steps, [each.counted for each in view.sites]) == (4, [view.recent_exchanges - 1] * 3)
     assert "Step 16 of 16, 4 of them discarded" in text._progress(view)
 

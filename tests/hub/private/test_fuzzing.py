@@ -154,7 +154,7 @@ def test_one_sites_head_neither_spoils_a_record_nor_ends_the_run(data):
         and private_coordinator.is_well_formed(head)
         and private_coordinator.form_of(head) == private_coordinator.form_of(HEAD)
     ):
-        spec, parts = new_spec(2), private_coordinator.believed([head, HEAD.model_copy(update={"worker": 1})], 2)
+        spec, parts = new_spec(2), private_coordinator.corrected_by_majority([head, HEAD.model_copy(update={"worker": 1})], 2)
         record = rules.next_record(spec, rules.first_record(spec), Notices(), parts, None, head.order.state_bytes)
         assert Record.decode(record.encode()) == record
         assert (record.step, record.stop_at, private_metrics.public(record).loss) == (8, None, None)

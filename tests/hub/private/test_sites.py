@@ -20,7 +20,7 @@ from disttrain.hub.protocol.messages import Contribution, Record
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.store.base import Refused
 from disttrain.recording.status import page
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from disttrain.worlds.packing import unpack
 from tests.sockets import listening_ports
 from tests.training.integrations.sites import STEPS, Site, adamw, network
@@ -105,7 +105,7 @@ def test_sites_share_a_model_and_only_the_owner_sees_their_figures(study, coordi
     work = private_metrics.restored(Connection(study.owner), last).mean.work
     assert [each / work[0] for each in work] == pytest.approx([1, 2, 3])
     assert last.mean.effective == 2.6
-    owners, souths = look(study.open(study.line)), look(study.open(study.lines["south"]))
+    owners, souths = fetch_view(study.open(study.line)), fetch_view(study.open(study.lines["south"]))
     assert (owners.state, souths.state) == ("finished", "finished")
     assert [each.validation_loss for each in owners.sites] == pytest.approx([0.987654321, 1.987654321, 2.987654321])
     assert [each.validation_samples for each in souths.sites] == [None, 7654321, None]
@@ -251,4 +251,4 @@ def test_a_trainer_takes_its_own_best_checkpoint(study, coordinator, caplog):
     trainer.train()
     coordinator.result(30)
     assert "takes its own best checkpoint" in caplog.text
-    assert look(study.open(study.line)).sites[0].validation_samples == 5
+    assert fetch_view(study.open(study.line)).sites[0].validation_samples == 5

@@ -11,7 +11,7 @@ from disttrain.hub.protocol.connection import Connection, Timeouts
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import Contribution, Progress, Validation
 from disttrain.hub.protocol.pieces import LARGEST_PIECE_BYTES, cut
-from disttrain.hub.protocol.polling import Habit, PollSchedule
+from disttrain.hub.protocol.polling import ArrivalEstimate, PollSchedule
 from disttrain.hub.store.base import MAX_OBJECT_BYTES, Unreachable
 from tests.hub.protocol.simulated_clock import SimulatedClock
 from tests.hub.protocol.workers import BucketRun
@@ -177,7 +177,7 @@ def test_the_loser_of_a_race_does_not_write_again_and_again_where_writes_to_a_na
 
 
 def test_one_late_object_delays_later_looks_little_and_a_habit_that_is_too_long_passes():
-    habit = Habit()
+    habit = ArrivalEstimate()
 
     def first_look(comes_after):
         looks = PollSchedule(0.0, USUAL.heartbeat, habit)

@@ -27,7 +27,7 @@ from disttrain.hub.protocol.messages import (
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
 from disttrain.recording.status.view import RunCondition, SiteCondition
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from tests.hub.protocol.workers import QUICK, RealClock, Run
 from tests.hub.store.memory import FaultyStore, MemoryStore
 
@@ -89,7 +89,7 @@ def test_an_end_is_told_from_a_stop(kind, newest, words):
 def test_a_federated_run_without_sites_waits_and_is_not_called_silent():
     store = MemoryStore()
     store.create("run", RunSpec(protocol=PROTOCOL, founders=0, place="p", host="office", config="federated: {}").encode())
-    view = look(store, QUICK)
+    view = fetch_view(store, QUICK)
     assert view.state == "waiting"
     assert "federated.clients" in view.says
 
@@ -174,7 +174,7 @@ def test_the_coordinator_late_sites_refusals_bytes_and_a_stop_are_told():
             "A stop was asked for on laptop.",
         ]
     store.create("notice/2", Notice(kind="resigns", nonce="n", text="0").encode())
-    view = look(store, QUICK)
+    view = fetch_view(store, QUICK)
     assert view.coordinator is None
     assert [(site.sent_bytes, site.received_bytes) for site in view.sites] == [(3e6, 3e6), (2e6, 3e6), (3e6, 3e6)]
 
@@ -184,14 +184,14 @@ def test_the_time_left_does_not_rest_on_equal_clocks(clocks, left):
     times = {number: clocks[number % 2] + 2 * number if clocks else 0 for number in range(1, 11)}
     store = with_records(written(), [record_of(each, steps=800, author=each % 2, time=time) for each, time in times.items()])
     with beating(store, 11):
-        assert look(MemoryStore(store.shared), PATIENT).seconds_left == left
+        assert fetch_view(MemoryStore(store.shared), PATIENT).seconds_left == left
 
 
 @pytest.mark.parametrize(("samples", "pooled"), [((10, 30), 1.75), ((0, 0), 2.0)], ids=["own data", "shared data"])
 def test_the_runs_validation_loss_is_that_of_all_samples(samples, pooled):
     figures = [Validation(step=4, samples=samples[0], loss=1.0), Validation(step=8, samples=samples[1], loss=2.0)]
     parts = [Contribution(worker=each, step=8, size=0, progress=Progress(validation=figures[each])) for each in (0, 1)]
-    view = look(with_records(written([("done", 0, "")]), [Record(number=1, contributions=parts)]), QUICK)
+    view = fetch_view(with_records(written([("done", 0, "")]), [Record(number=1, contributions=parts)]), QUICK)
     assert (view.validation_loss, view.curves.validation) == (pooled, [(8, pooled)])
     assert [site.validation_loss for site in view.sites] == [1.0, 2.0, None]
 
@@ -208,7 +208,7 @@ def test_the_figure_of_an_absent_site_stays_out_of_the_runs(config, loss, sites)
     store = written([("done", 0, "")])
     store.shared.objects["run"] = RunSpec(protocol=PROTOCOL, founders=3, place="p", host="office", config=config).encode()
     records = [record(1, {0: (8, 9.0), 1: (8, 3.0), 2: (8, 3.0)}), record(2, {1: (16, 2.0), 2: (8, 3.0)})]
-    view = look(MemoryStore(with_records(store, records).shared), QUICK)
+    view = fetch_view(MemoryStore(with_records(store, records).shared), QUICK)
     assert (view.validation_loss, view.validation_sites, view.curves.validation) == (loss, sites, [(8, 5.0), (16, loss)])
     assert view.sites[0].validation_loss == 9.0
     assert f"validation loss {loss:.4f} at step 16 by {sites} of 3 sites" in status(store, QUICK)

@@ -12,7 +12,7 @@ from disttrain.hub.protocol.messages import Contribution, Notice, Record, Summar
 from disttrain.hub.protocol.notices import Notices
 from disttrain.hub.protocol.run_state import NOTICES_IN_A_SUMMARY, RunState, new_spec
 from disttrain.hub.store.hub_client import HubStore
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from tests.hub.protocol.workers import QUICK, BucketRun, HubRun, Run, notices_of
 from tests.waiting import wait_until
 
@@ -120,7 +120,7 @@ def test_a_hub_keeps_few_records_and_notices_and_a_sleeper_and_status_do_without
             assert len(store.list("record/")) <= 12 + 8 + 3 * 4 + rules.FEWEST_KEPT * rules.LOADING_FACTOR * (run.rounds > 120)
             assert not store.list("round/2/")
             assert len(store.list("notice/")) <= 4 * 4
-        view = look(run.new_store(), QUICK)
+        view = fetch_view(run.new_store(), QUICK)
         assert (view.state, view.exchanges) == ("finished", run.rounds)
         assert view.curves.sent[0][0] <= 16
 

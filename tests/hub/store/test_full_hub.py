@@ -26,7 +26,7 @@ from disttrain.hub.server.quota import NUM_FILES, RESERVE_BYTES
 from disttrain.hub.store.base import Unreachable
 from disttrain.hub.store.join_lines import parse_hub
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from tests.hub.private.conftest import Study
 from tests.hub.protocol.workers import QUICK, RealClock, Run
 from tests.waiting import wait_until
@@ -136,7 +136,7 @@ def test_a_site_cannot_use_up_what_its_owner_needs(place, study):
 
 @pytest.mark.parametrize("place", ["max-disk"], indirect=True)
 def test_only_the_first_facts_of_a_revoked_site_stay(study, monkeypatch):
-    monkeypatch.setattr(access_control, "MOST_FACTS_BYTES", 10**4)
+    monkeypatch.setattr(access_control, "MOST_METADATA_BYTES", 10**4)
     greedy, north = study.begin("greedy", "north")
     greedy.create("start/from/0/a", b"for newcomers")
     greedy.create("start/from/0/b", bytes(10**5))
@@ -181,14 +181,14 @@ def test_status_tells_a_full_disk_and_stop_ends_the_run(place, hub):
         wait_until(lambda: run.store.get("record/2"))
         place.fill(run.store)
         may_go_on.set()
-        view = look(run.new_store(), BRISK)
+        view = fetch_view(run.new_store(), BRISK)
         assert (view.state, view.is_over, "remove-run" in view.says) == ("hub_full", False, True)
         outcome = stop(run.new_store(), BRISK)
         assert outcome.is_over
         assert "stopped at step 2 without a last round, because its hub is full" in outcome.text
         wait_until(lambda: not any(worker.is_alive for worker in run.workers))
         assert [worker.log.connection.given_up for worker in run.workers] == [f"the run has {disk_space.HALTED}"] * 2
-        assert look(run.new_store(), QUICK).state == "stopped"
+        assert fetch_view(run.new_store(), QUICK).state == "stopped"
 
 
 @pytest.mark.parametrize("place", ["max-disk"], indirect=True)
@@ -197,7 +197,7 @@ def test_dead_workers_on_a_full_hub_are_called_silent(place, hub, monkeypatch):
     run = HubRun(hub)
     with run.stack:
         place.fill(run.store)
-        assert look(run.new_store(), QUICK).state == "silent"
+        assert fetch_view(run.new_store(), QUICK).state == "silent"
 
 
 @pytest.mark.parametrize("place", ["max-disk"], indirect=True)
@@ -232,7 +232,7 @@ def test_counting_all_files_holds_nobody_up_and_loses_no_change(tmp_path, monkey
     disk, counting, may_go_on = Disk(tmp_path, 10**5), threading.Event(), threading.Event()
     disk.add_run("a")
     disk.create("a", "old", bytes(50_000))
-    facts_in = quota.facts_in
+    facts_in = quota.file_stats_in
 
     def slowly(folder):
         facts = list(facts_in(folder))
@@ -240,7 +240,7 @@ def test_counting_all_files_holds_nobody_up_and_loses_no_change(tmp_path, monkey
         assert may_go_on.wait(10)
         return facts
 
-    monkeypatch.setattr(quota, "facts_in", slowly)
+    monkeypatch.setattr(quota, "file_stats_in", slowly)
     monkeypatch.setattr(quota, "RECOUNT_SECONDS", -60)
     with ThreadPoolExecutor(1) as thread:
         upload = thread.submit(disk.create, "a", "new", bytes(60_000))
@@ -255,7 +255,7 @@ def test_counting_all_files_holds_nobody_up_and_loses_no_change(tmp_path, monkey
 def test_a_hubs_memory_does_not_grow_with_the_rounds(tmp_path, monkeypatch):
     """Each round leaves a folder behind, as a beat does that comes after its round's cleanup."""
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(hub_disk, "MOST_LASTING", 16)
+    monkeypatch.setattr(hub_disk, "MOST_SYNCED_FOLDERS", 16)
     disk = Disk(tmp_path, 10**9)
     disk.add_run("a")
 

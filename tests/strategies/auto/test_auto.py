@@ -12,7 +12,7 @@ from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
 from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
 from disttrain.strategies.auto import measuring
-from disttrain.strategies.auto.strategy import FIRST_STEPS, Way
+from disttrain.strategies.auto.strategy import FIRST_STEPS, ExchangeMode
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
@@ -166,7 +166,7 @@ def test_it_gives_up_gradients_when_the_link_becomes_slow_and_takes_them_again(p
     assert run.train(24).rounds == (8, 1)
     assert not torch.equal(run.replicas.x[0], run.replicas.x[1])
     run.budget = 1_000
-    assert run.train(90).strategy.choice.way == Way.GRADIENTS
+    assert run.train(90).strategy.choice.mode == ExchangeMode.GRADIENTS
     assert torch.equal(run.replicas.x[0], run.replicas.x[1])
     assert float(run.strategy.finish().mean()) == pytest.approx(0.5, abs=0.1), "the middle of the bowls"
 
@@ -260,7 +260,7 @@ def test_a_state_of_the_time_when_auto_between_sites_was_plain_thin_link_goes_on
 
 def test_the_speeds_of_uneven_workers_are_summed():
     reports = [measuring.Report(step=100, waiting=200, work=8), measuring.Report(step=300, waiting=5, work=8)]
-    found = measuring.summed_up(torch.tensor(reports))
+    found = measuring.summarize_reports(torch.tensor(reports))
     assert (found.step, found.fastest_step, found.waiting, found.speed) == (300, 100, 5, 1333)
 
 

@@ -2,8 +2,16 @@
 
 from hypothesis import given, strategies as st
 
-from disttrain.cli.planning.prediction import ComputeEvent, Link, Send, Wait, replay
-from disttrain.strategies.auto.decision import SHORTEST_ROUND, RoundSettings, Thrift, Timing, adapted, fitting, suits_gradients
+from disttrain.cli.planning.prediction import ComputeEvent, Link, SendEvent, WaitEvent, replay
+from disttrain.strategies.auto.decision import (
+    SHORTEST_ROUND,
+    CostSaving,
+    RoundSettings,
+    Timing,
+    adapted,
+    shortest_rounds,
+    suits_gradients,
+)
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
 from disttrain.strategies.local_updates.timetable import Timetable
 
@@ -25,17 +33,17 @@ def waiting(pace, timing):
         events.append(ComputeEvent(1))
         for number, (age, lands) in enumerate(zip(table.ages(step), table.landings(step), strict=True)):
             if lands or (age == 0 and number in in_flight):
-                events.append(Wait(number))
+                events.append(WaitEvent(number))
                 in_flight.discard(number)
             if age == 0:
-                events.append(Send(number, timing.exchange + timing.latency * (number == 0)))  # with the report
+                events.append(SendEvent(number, timing.exchange + timing.latency * (number == 0)))  # with the report
                 in_flight.add(number)
     return replay(events, timing.step, Link(8)) - 3 * pace.period * timing.step
 
 
 @given(timings)
 def test_nobody_waits_with_fitting_rounds_and_the_link_is_busy_most_of_the_time(timing):
-    pace = fitting(timing)
+    pace = shortest_rounds(timing)
     assert 1 <= pace.delay <= pace.period
     assert waiting(pace, timing) == 0
     assert pace.period == SHORTEST_ROUND or timing.round + timing.latency > 0.75 * pace.period * timing.step
@@ -44,12 +52,12 @@ def test_nobody_waits_with_fitting_rounds_and_the_link_is_busy_most_of_the_time(
 @given(timings, st.integers(85, 107))
 def test_noise_changes_no_rounds(timing, percent):
     noisy = timing._replace(exchange=timing.exchange * percent // 100)
-    assert adapted(fitting(timing), noisy, noisy) == fitting(timing)
+    assert adapted(shortest_rounds(timing), noisy, noisy) == shortest_rounds(timing)
 
 
 def test_rounds_follow_a_link_that_is_twice_as_slow_or_as_fast():
     timing = Timing(STEP, 4 * STEP)
-    assert fitting(timing) == RoundSettings(33, 6)
+    assert shortest_rounds(timing) == RoundSettings(33, 6)
     slow, fast = timing._replace(exchange=8 * STEP), timing._replace(exchange=2 * STEP)
     assert adapted(RoundSettings(33, 6), slow, worst=slow) == RoundSettings(66, 10)
     assert adapted(RoundSettings(33, 6), fast, worst=fast) == RoundSettings(17, 4)
@@ -58,25 +66,27 @@ def test_rounds_follow_a_link_that_is_twice_as_slow_or_as_fast():
 
 def test_in_a_bucket_rounds_grow_towards_an_exchange_in_two_seconds_but_stay_short_enough_to_learn():
     def rounds(step, steps, exchange=STEP):
-        return fitting(Timing(step, exchange, thrift=Thrift.for_a_bucket(steps)))
+        return shortest_rounds(Timing(step, exchange, cost_saving=CostSaving.for_a_bucket(steps)))
 
     assert [rounds(tenths * STEP, 10_000).period for tenths in (1, 5, 10, 30)] == [32, 32, 19, SHORTEST_ROUND]
     assert [rounds(5 * STEP, steps).period for steps in (50, 200, 500, None)] == [SHORTEST_ROUND, 10, 16, 32]
-    assert rounds(5 * STEP, None).delay == fitting(Timing(5 * STEP, STEP)).delay
-    assert rounds(STEP, None, exchange=8 * STEP) == fitting(Timing(STEP, 8 * STEP)), "a thin link needs longer ones anyway"
+    assert rounds(5 * STEP, None).delay == shortest_rounds(Timing(5 * STEP, STEP)).delay
+    assert rounds(STEP, None, exchange=8 * STEP) == shortest_rounds(Timing(STEP, 8 * STEP)), (
+        "a thin link needs longer ones anyway"
+    )
 
 
 @given(st.integers(STEP, 30 * STEP), st.integers(88, 114))
 def test_noise_in_the_steps_changes_no_thrifty_period(step, percent):
-    timing = Timing(step, 1, thrift=Thrift.for_a_bucket(None))
+    timing = Timing(step, 1, cost_saving=CostSaving.for_a_bucket(None))
     noisy = timing._replace(step=step * percent // 100)
-    assert adapted(fitting(timing), noisy, noisy) == fitting(timing)
+    assert adapted(shortest_rounds(timing), noisy, noisy) == shortest_rounds(timing)
 
 
 def test_through_a_hub_the_latency_lengthens_the_delay_more_than_the_rounds():
     direct = Timing(STEP, 6 * STEP, 2 * STEP)
-    through_a_hub = fitting(direct._replace(overlaps=True))
-    assert through_a_hub.period < 0.8 * fitting(direct).period
+    through_a_hub = shortest_rounds(direct._replace(overlaps=True))
+    assert through_a_hub.period < 0.8 * shortest_rounds(direct).period
     assert through_a_hub.delay >= 8
 
 
@@ -84,8 +94,8 @@ def test_gradients_need_a_fast_link_and_workers_of_one_speed_but_are_not_given_u
     assert suits_gradients(10, 100, 90)
     assert not suits_gradients(20, 100, 90)
     assert not suits_gradients(10, 100, 70)
-    assert suits_gradients(20, 100, 70, has_them=True)
-    assert not suits_gradients(40, 100, 100, has_them=True)
+    assert suits_gradients(20, 100, 70, is_averaging=True)
+    assert not suits_gradients(40, 100, 100, is_averaging=True)
 
 
 @given(st.integers(8, 1000), st.sampled_from(["adamw", "muon", "cosmos", "sgd"]), st.integers(100, 10_000))

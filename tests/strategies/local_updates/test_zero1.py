@@ -32,7 +32,7 @@ class Assembled:
         config = RunConfig(strategy=CO2Config(period=4, group_size=2, inner=inner), optimizer=optimizer)
         self.rank, self.module, self.strategy = world.rank, build_model(), config.strategy.build()
         attached = assemble(config, self.strategy, world, self.module, own and own(self.module))
-        self.model, self.optimizer, self.keeper = attached.model, attached.optimizer, attached.keeper
+        self.model, self.optimizer, self.local_optimizer = attached.model, attached.optimizer, attached.local_optimizer
         self.state = TrainingState(attached, world.rank)
 
     def train(self, first, last):
@@ -53,7 +53,7 @@ def shards(world, names):
     for name in names:
         optimizer = OPTIMIZERS[name]
         whole, dealt = (Assembled(world, optimizer, inner).train(0, STEPS) for inner in ("ddp", "zero1"))
-        kept = [sum(v.numel() for s in each.keeper.state.values() for v in s.values()) for each in (dealt, whole)]
+        kept = [sum(v.numel() for s in each.local_optimizer.state.values() for v in s.values()) for each in (dealt, whole)]
         before = Assembled(world, optimizer, "zero1").train(0, STOP)
         after = Assembled(world, optimizer, "zero1")
         after.state.restore(copy.deepcopy(before.state.capture({}, {})))

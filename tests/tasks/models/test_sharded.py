@@ -20,7 +20,7 @@ from disttrain.tasks.models.gpt import GptConfig
 from disttrain.tasks.models.huggingface import HuggingFaceConfig
 from disttrain.tasks.models.plm import PlmConfig
 from disttrain.tasks.objectives.base import NextToken
-from disttrain.tasks.objectives.logits import Savings
+from disttrain.tasks.objectives.logits import LogitSavings
 from disttrain.tasks.objectives.preference import Preference
 
 CPU, TASK = torch.device("cpu"), TokenTask(301, 8)
@@ -72,7 +72,7 @@ def learn_alike(world, whole, sharded, objective, tolerance=1e-4):
     assert of_sharded.state_dict() == of_whole.state_dict()
     assert of_sharded._savings == of_whole._savings
     if of_whole._savings.replaces_layer:  # several parts of logits on all processes but the first
-        of_whole._savings = of_sharded._savings = Savings(True, own[1].numel() if own is batches[0] else 5)
+        of_whole._savings = of_sharded._savings = LogitSavings(True, own[1].numel() if own is batches[0] else 5)
     for _ in range(2):  # in the second step, the model differs from its reference
         loss = of_sharded(sharded, *own)
         loss.backward()

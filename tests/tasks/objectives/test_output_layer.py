@@ -12,7 +12,7 @@ from disttrain.tasks.models.gpt import GptConfig
 from disttrain.tasks.models.huggingface import HuggingFaceConfig
 from disttrain.tasks.models.plm import PlmConfig
 from disttrain.tasks.objectives import Preference, preference
-from disttrain.tasks.objectives.logits import Savings
+from disttrain.tasks.objectives.logits import LogitSavings
 from disttrain.tasks.objectives.preference_losses import DPO, TDPO
 from disttrain.training.simulation.memory import activation_bytes
 from simulations.benchmarks import preference_memory
@@ -64,7 +64,7 @@ def test_parts_change_neither_losses_nor_gradients(name, loss, monkeypatch):
 def test_a_model_whose_logits_are_not_those_of_its_output_layer_keeps_them_whole():
     """Gemma 2 limits them, and the other has no such layer."""
     for module in (MODELS["gemma"].build(TASK), nn.Embedding(VOCABULARY, VOCABULARY)):
-        assert Savings.of(module).tokens_at_once == math.inf
+        assert LogitSavings.of(module).tokens_at_once == math.inf
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.tasks.data.base import CERTAIN, UNSCORED, ClassificationTask, PairTask, TokenTask
 from disttrain.tasks.models import GptConfig, HuggingFaceConfig
 from disttrain.tasks.objectives import NextToken, Preference
-from disttrain.tasks.objectives.logits import Savings, units_in
+from disttrain.tasks.objectives.logits import LogitSavings, units_in
 
 VOCABULARY, LENGTH = 300, 12
 TASK = TokenTask(VOCABULARY, LENGTH)
@@ -32,7 +32,7 @@ def with_gradients(loss, module):
 def test_next_token_equals_the_loss_of_all_logits(seed, mean_over, tokens_at_once):
     (inputs, targets), module, plain = batch(seed), GPT.build(TASK), NextToken(mean_over=mean_over)
     saving = plain.begin(module)
-    saving._savings = Savings.of(module, tokens_at_once * VOCABULARY)
+    saving._savings = LogitSavings.of(module, tokens_at_once * VOCABULARY)
     assert saving.shortens(targets)
     torch.testing.assert_close(*(with_gradients(each(module, inputs, targets), module) for each in (plain, saving)))
 
@@ -61,7 +61,7 @@ def test_a_model_that_limits_its_logits_only_loses_its_padding():
     pytest.importorskip("transformers")
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
     module = HuggingFaceConfig(config={"model_type": "gemma2", "head_dim": 8, "final_logit_softcapping": 0.1} | sizes).build(TASK)
-    assert Savings.of(module) == Savings(skips_unscored=True)
+    assert LogitSavings.of(module) == LogitSavings(skips_unscored=True)
     torch.testing.assert_close(NextToken().begin(module)(module, *batch(0)), NextToken()(module, *batch(0)))
 
 

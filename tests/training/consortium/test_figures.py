@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, strategies as st
 from safetensors.torch import load_file
 
-from disttrain.federated.divergence import ROUNDS, LossWatch
+from disttrain.federated.divergence import ROUNDS, DivergenceDetector
 from tests.training.consortium.study import NAMES, answering, ended
 from tests.waiting import wait_until
 
@@ -19,14 +19,14 @@ TOO_FAST = ("federated.algorithm.name=fedadam", "federated.algorithm.server_lr=3
 
 @given(st.floats(-100, 100), st.lists(st.floats(-5, 5), max_size=30))
 def test_noise_is_no_divergence_whatever_the_scale_of_the_loss(first, noise):
-    watch = LossWatch(first)
+    watch = DivergenceDetector(first)
     for each in noise:
         watch.note(first + each * max(1, abs(first)))
         assert not watch.high_rounds
 
 
 def test_a_spike_passes_and_no_model_on_the_way_up_is_sound():
-    watch = LossWatch(5.5)
+    watch = DivergenceDetector(5.5)
     assert all(watch.note(loss) for loss in (5.0, 4.0, 3.0, 3.2))
     assert not any(watch.note(loss) for loss in (*[300.0] * (ROUNDS - 1), math.nan))
     assert watch.note(3.0)
@@ -38,7 +38,7 @@ def test_a_spike_passes_and_no_model_on_the_way_up_is_sound():
 
 @pytest.mark.parametrize("growth", [1.02, 1.1, 3])
 def test_the_last_sound_model_of_a_slow_divergence_is_better_than_the_first(growth):
-    watch, loss, sound = LossWatch(2.3), 0.5, []
+    watch, loss, sound = DivergenceDetector(2.3), 0.5, []
     while not watch.has_diverged:
         sound += [loss] * watch.note(loss)
         loss *= growth
@@ -46,7 +46,7 @@ def test_the_last_sound_model_of_a_slow_divergence_is_better_than_the_first(grow
 
 
 def test_harder_data_are_sound_after_a_while():
-    watch = LossWatch(2.3)
+    watch = DivergenceDetector(2.3)
     assert [watch.note(loss) for loss in [0.5] * 50 + [1.5] * 50][-1]
 
 

@@ -11,7 +11,7 @@ from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.server.handlers import Limits
 from disttrain.hub.store.joining import OwnHub, open_store
-from disttrain.recording.status.watch import look
+from disttrain.recording.status.watch import fetch_view
 from disttrain.worlds.process.shutdown import STOPPED
 from tests.training.consortium.study import COMPRESSED, NAMES, ended
 from tests.waiting import wait_until
@@ -58,14 +58,14 @@ def test_stop_ends_a_run_on_a_full_hub_with_the_model_of_its_last_record(study, 
         wait_until(lambda: len(study.rounds) == 3 and not (rounds / "3/from").exists())
         fill(study, but)
         study.release()
-        wait_until(lambda: look(open_store(study.owner), BRISK).state == "hub_full")
+        wait_until(lambda: fetch_view(open_store(study.owner), BRISK).state == "hub_full")
         outcome = stop(open_store(study.owner), BRISK)
         assert outcome.is_over
         ended(owner, STOPPED)
         for site in sites:
             assert "because its hub is full" in ended(site, STOPPED)
         steps = study.summary("owner")["steps"]
-        assert steps == look(open_store(study.owner), BRISK).step
+        assert steps == fetch_view(open_store(study.owner), BRISK).step
         assert steps in ((3, 4) if more else (3,))  # a round without a change needs no room, and may close before the end
         assert re.search(f"stopped at step [3{steps}] without a last round", outcome.text)
     study.simulate("federated.rounds=3")
@@ -96,6 +96,6 @@ def test_status_has_the_summarys_validation_loss_without_a_revoked_site(study):
     ended(study.start("owner", "revoke", study.owner.text(), "north"))
     for program in (owner, *sites):
         ended(program)
-    view, summary = look(open_store(study.owner)), study.summary("owner")
+    view, summary = fetch_view(open_store(study.owner)), study.summary("owner")
     assert (view.validation_step, view.validation_sites, summary["validating_sites"]) == (5, 2, 2)
     assert view.validation_loss == pytest.approx(summary["validation_loss"], rel=1e-12)

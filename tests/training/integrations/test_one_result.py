@@ -155,7 +155,7 @@ def first_batches_of_trl(folder, line):
             disttrain.attach(trainer, strategy="thin_link", join=line)
             hooks = trainer.callback_handler.callbacks[-1]
             hooks._site = SimpleNamespace(worker=worker, is_newcomer=bool(worker), has_a_part=False, reseed=lambda: None)
-            hooks._seed_apart()
+            hooks._seed_this_site()
             found[name, worker] = repr(next(iter(hooks._get_loader(trainer.get_train_dataloader))))
     return found
 

@@ -7,7 +7,7 @@ import torch
 
 from disttrain.cli import coordinator as coordinating
 from disttrain.cli.commands.running import _chosen_mean
-from disttrain.compression.robust_means import PLAIN, MeanConfig, OwnersMean
+from disttrain.compression.robust_means import PLAIN, MeanConfig, StoredMeanConfig
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol.messages import Contribution, Mean, Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
@@ -42,17 +42,17 @@ def run_state(line):
 
 
 def test_a_coordinator_without_options_keeps_the_runs_mean(run_state, caplog):
-    spare = OwnersMean(run_state, _chosen_mean(rule=None, trim=None))
+    spare = StoredMeanConfig(run_state, _chosen_mean(rule=None, trim=None))
     assert (spare.read(), caplog.text) == (PLAIN, "")
-    OwnersMean(run_state, TRIMMED)
-    assert spare.read() == OwnersMean(run_state, None).read() == TRIMMED
+    StoredMeanConfig(run_state, TRIMMED)
+    assert spare.read() == StoredMeanConfig(run_state, None).read() == TRIMMED
     assert "sites take the plain mean in rounds that they close themselves" in caplog.text
-    OwnersMean(run_state, _chosen_mean(rule="plain"))
+    StoredMeanConfig(run_state, _chosen_mean(rule="plain"))
     assert spare.read() == PLAIN
 
 
 def test_rounds_with_too_few_working_sites_are_told_of_once(run_state, caplog):
-    mean = OwnersMean(run_state, TRIMMED)
+    mean = StoredMeanConfig(run_state, TRIMMED)
     caplog.clear()
     for step, last in enumerate([1, 0, 0, 1, 1]):
         parts = tuple(Contribution(worker=worker, step=step, size=1) for worker in range(5))

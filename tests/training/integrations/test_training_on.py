@@ -283,7 +283,7 @@ def test_a_site_that_skips_nearly_all_steps_does_not_outrun_the_one_that_makes_t
     for site in (fast, slow):
         balancer = site.exchange.attached.balancer
         balancer.measures = False  # so the verdict below stays, however busy the machine is
-        balancer.hear({0: Effort(busy=8 * 250_000, steps=8, work=8, may_skip=1)})
+        balancer.receive_efforts({0: Effort(busy=8 * 250_000, steps=8, work=8, may_skip=1)})
         balancer.table.change_pace(balancer.step + 1, [1000, 3])
         site.link.down = has_outage
     fast.before_step = lambda: time.sleep(0.01)

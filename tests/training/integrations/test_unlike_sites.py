@@ -13,12 +13,12 @@ import disttrain
 from disttrain.cli import main
 from disttrain.core.errors import UserError
 from disttrain.driver.elastic.member import TooLate
-from disttrain.driver.elastic.schedulers import KeptSchedulers, advance
+from disttrain.driver.elastic.schedulers import SchedulerCatchUp, advance
 from disttrain.hub.store.joining import new_line
-from disttrain.training.integrations.best_checkpoint import BestCheckpoint, Findings, best_of
+from disttrain.training.integrations.best_checkpoint import BestCheckpoint, ValidationHistory, best_of
 from disttrain.training.integrations.site import CutOff
-from disttrain.training.integrations.site_seeds import draw_apart
-from disttrain.training.worker.model_function import model_facts, tokenizer_facts
+from disttrain.training.integrations.site_seeds import vary_sample_order
+from disttrain.training.worker.model_function import model_metadata, tokenizer_metadata
 from tests.training.integrations.sites import STEPS, Site, line as line, together
 
 
@@ -105,7 +105,7 @@ def test_sites_with_the_same_loader_begin_with_other_samples_and_leave_none_out(
     orders = []
     for worker in range(4):
         loader = LOADERS[kind](range(200))
-        draw_apart(loader, worker, has_a_part=False)
+        vary_sample_order(loader, worker, has_a_part=False)
         orders.append(torch.cat(list(loader)).tolist())
     assert orders[0] == torch.cat(list(LOADERS[kind](range(200)))).tolist()
     assert len({tuple(order[:4]) for order in orders}) == 4
@@ -114,7 +114,7 @@ def test_sites_with_the_same_loader_begin_with_other_samples_and_leave_none_out(
 
 @pytest.mark.parametrize("has_a_part", [False, True])
 def test_a_stream_is_named_unless_the_script_divides_it(caplog, has_a_part):
-    draw_apart(DataLoader(ChainDataset([])), 1, has_a_part)
+    vary_sample_order(DataLoader(ChainDataset([])), 1, has_a_part)
     assert ("divide the data by exchange.part" in caplog.text) != has_a_part
 
 
@@ -144,7 +144,7 @@ def test_a_wrapped_scheduler_of_several_processes_moves_as_its_own_steps_would(m
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 def test_a_scripts_kept_scheduler_makes_up_for_missed_steps_if_it_steps_in_every_step():
     by_step, by_epoch = StepLR(sgd(), 1), StepLR(sgd(), 1)
-    kept = KeptSchedulers([by_step, by_epoch, "something else"])
+    kept = SchedulerCatchUp([by_step, by_epoch, "something else"])
     for step in range(1, 41):
         if step < 12 or step in (30, 31):
             kept.miss_step()
@@ -169,7 +169,7 @@ def test_what_decides_a_models_function_shows_in_its_facts_and_nothing_else_does
         model.config.update(config)
         words_of.chat_template = template
         words_of.add_tokens(list(words))
-        return model_facts(get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha))) | tokenizer_facts(words_of)
+        return model_metadata(get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha))) | tokenizer_metadata(words_of)
 
     def differing(one, other):
         return [key for key in one if one[key] != other[key]]
@@ -187,7 +187,7 @@ def test_what_decides_a_models_function_shows_in_its_facts_and_nothing_else_does
 
 
 def findings(samples, scores, saved):
-    return Findings(0, {"samples": samples}, list(scores.items()), saved)
+    return ValidationHistory(0, {"samples": samples}, list(scores.items()), saved)
 
 
 def test_the_best_checkpoint_may_be_no_sites_own_best_and_must_exist_somewhere():

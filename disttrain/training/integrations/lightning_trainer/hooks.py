@@ -27,12 +27,12 @@ from disttrain.training.integrations.lightning_trainer.averages import Averages
 from disttrain.training.integrations.lightning_trainer.skips import LightningSkips, batch_size_of
 from disttrain.training.integrations.lightning_trainer.validation import LightningValidation
 from disttrain.training.integrations.site import AttachedSite
-from disttrain.training.integrations.site_seeds import draw_apart
+from disttrain.training.integrations.site_seeds import vary_sample_order
 from disttrain.training.integrations.trainers import HostedTraining
 from disttrain.training.integrations.worker_files import Saved
-from disttrain.training.worker.model_function import tokenizer_facts
+from disttrain.training.worker.model_function import tokenizer_metadata
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.same_start import start_alike
+from disttrain.worlds.same_start import sync_initial_state
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
 """The attribute of a module that names the tensors which DDP and Lightning do not broadcast."""
@@ -92,7 +92,7 @@ class LightningHooks:
     def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
         loader = prepare(loader, shuffle=shuffle, mode=mode)
         if mode == "train" and self._site is not None:
-            draw_apart(loader, self._site.worker, self._site.has_a_part)
+            vary_sample_order(loader, self._site.worker, self._site.has_a_part)
         return loader
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
@@ -104,7 +104,7 @@ class LightningHooks:
         """Replaces Lightning's broadcast before ``validate``, ``test`` and ``predict``: only tensors that differ are sent."""
         self._before_testing.close()
         if trainer.world_size > 1 and hasattr(trainer.strategy, "_ddp_kwargs"):
-            start_alike(pl_module, connect(pl_module), getattr(pl_module, IGNORED, ()))
+            sync_initial_state(pl_module, connect(pl_module), getattr(pl_module, IGNORED, ()))
 
     on_predict_start = on_test_start
 
@@ -124,7 +124,7 @@ class LightningHooks:
         saved = worker_files.agree(self._saved(trainer), step_of(trainer), world)
         batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
         tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
-        hashes = self._request.tokenizer or tokenizer_facts(tokenizer)
+        hashes = self._request.tokenizer or tokenizer_metadata(tokenizer)
         request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=hashes)
         if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
             request = replace(request, samples=request.samples or len(data) or None)
@@ -192,7 +192,7 @@ class LightningHooks:
     # --- steps -----------------------------------------------------------------------------------------------------------
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        self._training.attached.listen()  # under manual optimization, Lightning re-enables DDP's sync in every batch
+        self._training.attached.update_ddp_sync()  # under manual optimization, Lightning re-enables DDP's sync in every batch
         self._skips.begin_batch(batch_idx)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 >= trainer.num_training_batches
         self._in_last_batch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs

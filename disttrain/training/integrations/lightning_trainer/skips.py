@@ -26,7 +26,7 @@ class LightningSkips:
         self._is_shuffled = isinstance(sampler, RandomSampler) or bool(getattr(sampler, "shuffle", False))
         if not trainer.lightning_module.automatic_optimization:
             self._applies = False
-            training.attached.balancer.hindrance = "the module steps its optimizer itself: set automatic_optimization=True"
+            training.attached.balancer.skip_obstacle = "the module steps its optimizer itself: set automatic_optimization=True"
         if self._applies:
             training.attached.balancer.asks = True
             training.undo.enter_context(wrapped(trainer.strategy, "training_step", self._training_step))

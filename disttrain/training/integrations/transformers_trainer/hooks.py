@@ -31,14 +31,14 @@ from disttrain.training.integrations.handle import Handle
 from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.training.integrations.sharded_trainers import built_on_shards
 from disttrain.training.integrations.site import AttachedSite
-from disttrain.training.integrations.site_seeds import draw_apart, seed_of
+from disttrain.training.integrations.site_seeds import seed_of, vary_sample_order
 from disttrain.training.integrations.trainers import HostedTraining
 from disttrain.training.integrations.transformers_trainer.skips import TrainerSkips
 from disttrain.training.integrations.transformers_trainer.validation import TrainerValidation
 from disttrain.training.integrations.worker_files import Saved
-from disttrain.training.worker.model_function import tokenizer_facts
+from disttrain.training.worker.model_function import tokenizer_metadata
 from disttrain.worlds.process.differences import refuse_differences
-from disttrain.worlds.same_start import speaks
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 
 DEFAULT_TIMEOUT_SECONDS = 1800
@@ -92,7 +92,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
                 trainer.optimizer = self._optimizer.build(trainer.model)
         vars(trainer.model).pop("_is_accelerate_prepared", None)  # an earlier evaluate() would keep it out of DDP
         try:
-            self._seed_apart()
+            self._seed_this_site()
             with (
                 without_broadcast(trainer.accelerator),
                 building,
@@ -112,7 +112,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             self._site = AttachedSite(self._request.line, self._request.site_name, stays_after_end=True)
         return self._site
 
-    def _seed_apart(self) -> None:
+    def _seed_this_site(self) -> None:
         """Gives each site of an elastic run its own seed for shuffling. It must run before the data are loaded."""
         if (site := self._entered()) is not None and site.is_newcomer:
             self._trainer.args.data_seed = seed_of(self._data_seed, site.worker)
@@ -132,7 +132,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         args = self._trainer.args
         with replaced(args, "seed", seed_of(args.seed, self._site.worker)):  # some of TRL's samplers read this one
             loader = self._loader_without_dispatch(get_loader)
-        draw_apart(loader, self._site.worker, self._site.has_a_part)
+        vary_sample_order(loader, self._site.worker, self._site.has_a_part)
         return loader
 
     def _loader_without_dispatch(self, get_loader: Callable[[], Any]) -> Any:
@@ -189,7 +189,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         return replace(
             request,
             samples=request.samples or (len(trainer.train_dataset) or None if has_own_data else None),
-            tokenizer=request.tokenizer or tokenizer_facts(trainer.processing_class),
+            tokenizer=request.tokenizer or tokenizer_metadata(trainer.processing_class),
             steps=state.max_steps,
             seed=request.seed or args.seed,
             scaler=trainer.accelerator.scaler,
@@ -397,9 +397,9 @@ def _save_on_every_host(args: Any, output: Path, world: World) -> None:
     counts = {each["signs"] for each in seen} - {0}
     if counts == {1}:
         args.save_on_each_node = True
-        if speaks(world):
+        if logs_for_host(world):
             logger.info("the hosts share no output folder, so each saves its own checkpoints (save_on_each_node=True)")
-    elif counts != {len(markers)} and speaks(world):
+    elif counts != {len(markers)} and logs_for_host(world):
         logger.warning("only some hosts share the output folder, so the others cannot resume: give every host a folder of "
                        "its own, or all hosts the same")  # fmt: skip
 
