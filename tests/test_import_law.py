@@ -1,6 +1,7 @@
 """Imports point down, and only the packages at the network's edge know torch.distributed."""
 
 import ast
+from collections import Counter
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
@@ -61,6 +62,12 @@ def test_there_are_twelve_packages_beside_legacy_and_no_loose_modules():
     assert packages == {name.partition(".")[0] for name in HEIGHT} - {"__main__"}
     assert len(packages - {"legacy"}) <= 12
     assert {path.name for path in PACKAGE.glob("*.py")} == {"__init__.py", "__main__.py"}
+
+
+def test_no_class_name_stands_twice():
+    trees = [ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if "legacy" not in path.relative_to(PACKAGE).parts]
+    names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+    assert not [name for name, count in names.items() if count > 1]
 
 
 def test_a_store_knows_nothing_of_rounds():

@@ -155,12 +155,12 @@ def _backends() -> Iterator[Diagnosis]:
 
     try:
         backends.try_gloo()
-        yield Diagnosis("gloo", True, "a group of one was made and left", needed=True)
+        yield Diagnosis("gloo", True, "a process group of one rank works", needed=True)
     except RuntimeError as error:
         detail = f"no group can be made on the loopback: {str(error).splitlines()[0]}"
         yield Diagnosis("gloo", False, detail, "sudo ip link set lo up", needed=True)
     nccl = backends.has_nccl()
-    yield Diagnosis("nccl", nccl, "available" if nccl else "this torch has none: GPUs would speak through gloo")
+    yield Diagnosis("nccl", nccl, "available" if nccl else "this torch has none: GPUs would communicate through gloo")
 
 
 def _gpu() -> Diagnosis:

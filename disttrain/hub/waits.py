@@ -21,7 +21,7 @@ WORDS: dict[str, str] = {
     Cause.CATCHING_UP: "to catch up with the run",
     Cause.LIMIT: "after too many steps alone",
     Cause.CHECKPOINT: "for rounds before a checkpoint",
-    Cause.MEETING: "for the other sites' figures",
+    Cause.MEETING: "for the other sites' metrics",
     Cause.END: "for the last exchanges",
 }
 """The phrase for each cause. It completes "3 % of the time …"."""

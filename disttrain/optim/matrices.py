@@ -92,7 +92,7 @@ def _check(name: str, parameter: Tensor, role: str) -> None:
     if parameter.ndim > 2 and role == "matrix":
         raise UserError(f"{shape}: give its group role='conv' (with conv=True), role='other' (experts=True) or algorithm='adamw'")
     if not parameter.numel():
-        raise UserError(f"{shape}, and no entry: leave it out")
+        raise UserError(f"{shape}, which is empty: leave it out")
 
 
 def _rows(name: str, parameter: Tensor, parts: int | Sequence[int]) -> Sequence[int]:

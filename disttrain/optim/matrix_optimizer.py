@@ -126,7 +126,7 @@ class MatrixOptimizer(Optimizer):
     def add_param_group(self, param_group: Group) -> None:
         """Adds a group, with its state. If a setting or a parameter is refused, the optimizer stays as it was."""
         if self.sharding is not None:
-            raise ValueError("add groups before shard(): the work is dealt out already")
+            raise ValueError("add groups before shard(): the matrices already have owners")
         group = self._with_settings(param_group)
         of_matrices_only = self.defaults.keys() - group.keys()
         # torch's wrapper only hides the method from its compiler, and needs over a second to import the compiler.
@@ -219,7 +219,9 @@ class MatrixOptimizer(Optimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         if self.sharding is not None or self._sharded:
-            raise ValueError("an optimizer whose work is dealt out cannot be copied or pickled: other workers keep its state")
+            raise ValueError(
+                "an optimizer whose matrices are divided among workers cannot be copied or pickled: other workers keep its state"
+            )
         return {**super().__getstate__(), "config": self.config}
 
     # --- settings that depend on the device --------------------------------------------------------------------------------
@@ -345,10 +347,10 @@ class MatrixOptimizer(Optimizer):
         stay equal.
         """
         if self._sharded:
-            raise ValueError("the matrices are sharded, so their work is dealt out already: leave out shard()")
+            raise ValueError("the matrices are sharded, so they already have owners: leave out shard()")
         costs = {block: self.cost(*block.matrices, group) for block, group in self._blocks().items()}
         if not costs:
-            raise ValueError("there is no matrix to deal out")
+            raise ValueError("there is no matrix to divide among workers")
         self.sharding = Sharding(world, costs, dtype)
         for group in self._groups():
             self._init_state(group)

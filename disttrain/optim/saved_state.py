@@ -59,7 +59,9 @@ class StateHooks:
         saved = self._saved[parameter]
         for entry in self._own[parameter]:
             if entry not in saved:
-                raise ValueError(f"{name}: the state to load has no {entry}; was it split otherwise, or dealt out?")
+                raise ValueError(
+                    f"{name}: the state to load has no {entry}; was it saved with another split, or with optimizer.sharding?"
+                )
             shape = list(torch.as_tensor(saved[entry]).shape)  # a step may be a number, as in old torch
             if shape != (own := list(self._shape_of(parameter, entry))):
                 raise ValueError(f"{name}: the state to load has {entry} {shape} where this optimizer has {own}")

@@ -81,7 +81,7 @@ class Recorder:
             return
         if not step:
             old = path.rename(path.with_name(f"metrics.{int(path.stat().st_mtime)}.jsonl"))
-            self._display.say(f"the records of an earlier start, which left no checkpoint, are in {old.name} now")
+            self._display.say(f"an earlier start left no checkpoint; its records are in {old.name} now")
             return
         kept: list[dict[str, Any]] = []
         size = num_bad = 0

@@ -112,7 +112,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
         round = self._computing
         assert isinstance(round, RoundJob), "primitives run in jobs"
         if round.has_sent.is_set():
-            raise LaneError(f"{name_of(round.job)} was started beside other jobs, and so may call only one primitive")
+            raise LaneError(f"{name_of(round.job)} was started as a pipelined job, and so may call only one primitive")
         progress, guard, codec_spec = round.progress, None, None
         if message is not None and (update := message.header.update) is not None:
             progress = progress.model_copy(update=_progress_fields(update, message.header.fragment))

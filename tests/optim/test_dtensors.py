@@ -192,7 +192,7 @@ def refusals(world):
     with pytest.raises(UserError, match=r"up\.weight is placed as .* without tensor parallelism, or set algorithm='adamw'"):
         Muon([("up.weight", nn.Parameter(distribute_tensor(torch.ones(4, 6), mesh, [Shard(0), Shard(1)])))])
     _, optimizer = made(COSMOS, mesh)
-    with pytest.raises(ValueError, match="dealt out already"):
+    with pytest.raises(ValueError, match="already have owners"):
         optimizer.shard(world)
     with pytest.raises(ValueError, match="cannot be copied"):
         copy.deepcopy(optimizer)

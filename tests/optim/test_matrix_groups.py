@@ -304,7 +304,7 @@ def test_parameters_of_the_same_name_are_stepped_by_their_own_gradients():
     [
         ({"params": [nn.Parameter(torch.ones(4, 4))], "split": {"*": 0}}, r"split.*\n.*greater than or equal to 1"),
         ({"params": [nn.Parameter(torch.ones(4, 4))], "split": {"*": (2.5, 1.5)}}, "split.*\n.*valid integer"),
-        ({"params": [nn.Parameter(torch.ones(0, 4))]}, "no entry"),
+        ({"params": [nn.Parameter(torch.ones(0, 4))]}, "which is empty"),
         (
             {"params": [nn.Parameter(torch.ones(4, 4))], "ns_dtype": "int8"},
             r"ns_dtype\n.*'auto', 'bfloat16', 'float32' or 'float64'",
@@ -342,5 +342,5 @@ def test_state_that_lacks_an_entry_is_refused():
     p.grad = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
     optimizer = Muon([("qkv", p)], split={"*": 2})
     optimizer.step()
-    with pytest.raises(ValueError, match=r"qkv: the state to load has no step; was it split"):
+    with pytest.raises(ValueError, match=r"qkv: the state to load has no step; was it saved with another split"):
         Muon([("qkv", p)]).load_state_dict(optimizer.state_dict())

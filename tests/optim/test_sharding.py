@@ -165,7 +165,7 @@ def test_groups_are_dealt_out_once():
     optimizer.shard(StackedWorld(1))
     with pytest.raises(ValueError, match="add groups before shard"):
         optimizer.add_param_group({"params": [nn.Parameter(torch.ones(4, 4))]})
-    with pytest.raises(ValueError, match="no matrix to deal out"):
+    with pytest.raises(ValueError, match="no matrix to divide"):
         Muon([{"params": [nn.Parameter(torch.ones(4))], "algorithm": "adamw"}]).shard(StackedWorld(1))
     with pytest.raises(ValueError, match="cannot be copied"):
         copy.deepcopy(optimizer)

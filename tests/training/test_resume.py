@@ -168,7 +168,7 @@ def test_with_no_whole_checkpoint_nothing_is_overwritten(launched, tmp_path):
     config, folder = damaged_run(launched, tmp_path, [5, 10, 15])
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.parent.name != "logs"}
     messages = launched(2, refusal, config, folder, "training.resume=auto")
-    assert all("is whole; nothing was changed" in message for message in messages)
+    assert all("is complete and undamaged; nothing was changed" in message for message in messages)
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.parent.name != "logs"} == before
 
 
@@ -323,7 +323,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_starts_anew_and_its_r
     assert again[0] == straight[0]
     (kept,) = run.glob("metrics.*.jsonl")
     assert kept.read_text() == records
-    assert f"the records of an earlier start, which left no checkpoint, are in {kept.name} now" in again[1]
+    assert f"an earlier start left no checkpoint; its records are in {kept.name} now" in again[1]
 
 
 FEW = ("strategy.compressor.name=block_top_k", "strategy.compressor.ratio=0.05")

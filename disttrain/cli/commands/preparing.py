@@ -27,7 +27,7 @@ def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
 
 
 def doctor(*, json: bool = False, gpu: bool = False) -> int:
-    """Look at what training and its options need, and say for each thing missing the command that mends it.
+    """Check what training and its options need, and print the command that fixes each missing thing.
 
     Exits with 0 when training can run. Under torchrun or mpirun, also measures latency and bandwidth between ranks, on every
     network interface.

@@ -13,7 +13,7 @@ from disttrain.core.log import write_line
 
 
 def merge(*runs: Run, output: OptionalOutput = None, step: Step | None = None, buffers: Buffers | None = None) -> None:
-    """Merge saved models into their mean, and say what each of them and the mean are worth on the run's validation data.
+    """Merge saved models into their mean, and evaluate each of them and the mean on the run's validation data.
 
     Of one run, the live models of its workers are merged, as its newest checkpoint has them. Of several runs, their results are,
     each one's model.safetensors. Writes model.safetensors, merge.json and config.yaml. Computes on the CPU.
@@ -36,7 +36,7 @@ def evaluate(
     samples: Annotated[int | None, Parameter(validator=Number(gte=1))] = None,
     json: bool = False,
 ) -> None:
-    """Say the loss of a trained model on some data, beside that of the model which it began as. Writes nothing.
+    """Print the loss of a trained model on some data, and that of the model before training. Writes nothing.
 
     Computes on a GPU if there is one, unless launch.device=cpu.
 

@@ -128,7 +128,7 @@ def status(
 ) -> None:
     """Say how far an elastic run is, who trains in it, and who is lost. Works from any host, and does not join the run.
 
-    In a private run, the owner's line shows every site's figures. A site's line shows its own, in the folder where it has joined.
+    In a private run, the owner's line shows every site's metrics. A site's line shows its own, in the folder where it has joined.
 
     Args:
         line: The line by which the run is joined, or env:NAME or @FILE that holds it.

@@ -305,7 +305,7 @@ def lines(results: dict[str, Any]) -> list[str]:
                     f"{sent * 8 / rate:.1f} s over the slowest link, of {results['wall_seconds']:.1f} s")  # fmt: skip
     if results["restarts"]:
         text.append(f"restarts         {results['restarts']}; {results['wall_seconds']:.1f} s from the first start to the end. "
-                    "Seconds and bytes of steps that were made again are in no figure below")  # fmt: skip
+                    "Seconds and bytes of steps that were made again are not counted below")  # fmt: skip
     if "steps" not in results:
         return text
     text.append(f"step             {_milliseconds(results['median_step_seconds'])} by the median")

@@ -237,7 +237,7 @@ class RayJob:
         asked = " and ".join(f"{amount} {name}" for name, amount in self.resources.items())
         where = "each on a node of its own" if self.spread else "on any nodes"
         return UserError(
-            f"Ray found no room within {self.timeout:g} s (launch.timeout) for {self.size} workers of {asked}, {where}: "
+            f"Ray found no resources within {self.timeout:g} s (launch.timeout) for {self.size} workers of {asked}, {where}: "
             f"nodes: {len(nodes)}, with {' and '.join(there)} in all; ask for less"
         )
 

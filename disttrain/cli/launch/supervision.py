@@ -11,6 +11,7 @@ Torch's elastic agent does the same, but it listens on all interfaces, and it un
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -135,7 +136,7 @@ def start_worker(
     stem.parent.mkdir(parents=True, exist_ok=True)
     environment = os.environ | variables | {SCRIPTS_FOLDER: str(folder)}
     with open(f"{stem}.log", "wb") as errors, nullcontext() if on_terminal else open(f"{stem}.out", "wb") as output:
-        is_script = any(each.endswith(".py") for each in python)
+        is_script = any(each.endswith(".py") and not re.match(r"[\w.]+=", each) for each in python)  # and no override
         files: dict[str, Any] = {
             "stdin": subprocess.DEVNULL,
             "stdout": output,
@@ -222,7 +223,7 @@ def failure_reason(rank: int, code: int, folder: Path) -> str:
     """Returns why a worker ended: from its failure report if it wrote one, else from its exit code and its log."""
     reports = _reports(folder)
     if rank in reports:
-        hint = "; when that is mended, continue by training.resume=auto" if reports[rank]["kind"] == "disk" else ""
+        hint = "; when that is fixed, continue by training.resume=auto" if reports[rank]["kind"] == "disk" else ""
         return reports[rank]["reason"] + hint
     if not shutil.disk_usage(folder).free:
         return f"there is no room left in {folder}, not even to write down what happened"
@@ -230,7 +231,7 @@ def failure_reason(rank: int, code: int, folder: Path) -> str:
         return ("it was aborted (SIGABRT): torch does that if nccl waits for a worker in vain, or if a script ends without "
                 "dist.destroy_process_group(); its log says more")  # fmt: skip
     if code < 0:
-        return f"it was killed by {signal.Signals(-code).name}"
+        return _killed_by(-code)
     logs = sorted((folder / "logs").glob(f"rank{rank}.*log"), key=lambda path: path.stat().st_mtime)  # not rank 10's for rank 1
     log_lines = (
         logs[-1].read_text(errors="replace")[-10_000:].strip().splitlines() if logs else []
@@ -242,7 +243,11 @@ def public_failure_reason(rank: int, code: int, folder: Path) -> str:
     """Returns why a worker ended, in words that other sites may see: no text from its error or its log, and no path."""
     if reason := _reports(folder).get(rank, {}).get("public_reason"):
         return reason
-    return f"it was killed by {signal.Signals(-code).name}" if code < 0 else f"it ended with exit code {code}"
+    return _killed_by(-code) if code < 0 else f"it ended with exit code {code}"
+
+
+def _killed_by(number: int) -> str:
+    return f"it was killed by {signal.Signals(number).name if number in set(signal.Signals) else f'signal {number}'}"
 
 
 def ending_by_signal(name: str, folder: Path, started: float) -> Ending:

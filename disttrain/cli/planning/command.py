@@ -212,8 +212,8 @@ def better_row(situation: ForecastInputs, rows: Sequence[Forecast]) -> str:
     best = max(rows, key=lambda each: each.speedup)
     if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_of_auto(situation).speedup):
         return ""
-    rule = f"auto averages whole gradients if workers would wait for at most {MOST_WAITING_PERCENT} % of a step, and otherwise makes rounds"
-    return f"{best}, which may learn faster in this run. But {rule}"
+    rule = f"auto averages whole gradients if workers would wait for at most {MOST_WAITING_PERCENT} % of a step"
+    return f"{best}, which may learn faster in this run. But {rule}, and otherwise makes rounds"
 
 
 # --- options -----------------------------------------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ class BalanceReporter:
             self._reported.add("epochs")
             effect = "It counts by its samples, so it cannot" if counts_less else "Under gossip it counts fully, so it can"
             logger.warning(f"{self._world.own_label} goes through its data {epochs:,.0f} times in this run, and another one "
-                           f"{least:.3g} times. {effect} drag the model along")  # fmt: skip
+                           f"{least:.3g} times. {effect} pull the model towards its data")  # fmt: skip
 
     def _slowness(self, step: int, worker: int, times: Mapping[int, int]) -> str:
         own, least = times[worker], min(times.values())

@@ -44,7 +44,9 @@ class BucketBill:
 
     def begin(self) -> None:
         if self._world.bills_requests:
-            self._report("this run goes through a bucket: its requests and gigabytes a day are told after the first whole round")
+            self._report(
+                "this run goes through a bucket: its requests and gigabytes a day are reported after the first whole round"
+            )
 
     def note_record(self, record: Record) -> None:
         if self._window is not None and record.contributions:

@@ -69,7 +69,7 @@ class Lineage:
             raise UserError(f"{what}, let its owner give `disttrain continue-run` again, and start this site first. To give "
                             "them up, move the checkpoint away, and start this site without it")  # fmt: skip
         kept = f"A copy of it is in {_copy(files, f'kept-step-{own.step}')}" if files else "Do not let the script overwrite it"
-        logger.warning(f"{what}, make a new line, and start this site first, from that checkpoint. {kept}")
+        logger.warning(f"{what}, make a new join line, and start this site first, from that checkpoint. {kept}")
 
 
 def _common_round(saved: Mapping[str, Any]) -> CommonRound | None:

@@ -198,7 +198,7 @@ class ShardedSite(ShardedBase):
         if not self.strategy.replicated or self.world.elastic or self.world.size == 1:
             return
         if len({each["hash"] for each in self.world.exchange_metadata({"hash": self._hash()})}) > 1:
-            logger.warning("the sites' models differ, as happens on unlike processors: all get the first one's")
+            logger.warning("the sites' models differ, as happens on different processors: all get the first site's")
             for name, whole in self._model.one_by_one(self._model.trained).items():
                 self._model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
 

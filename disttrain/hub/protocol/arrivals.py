@@ -162,7 +162,7 @@ class RoundArrivals:
     def _log_silence(self, label: str) -> None:
         what = "training goes on without" if self._connection.trains_on and self.round_keys.number else "waiting for"
         if self._reference is not None:
-            logger.info(f"step {self._reference.step}: {what} {label}, of which nothing is heard")
+            logger.info(f"step {self._reference.step}: {what} {label}, which sends no heartbeats")
 
     def _fits(self, part: Contribution) -> bool:
         reference = self._reference

@@ -27,6 +27,7 @@ In a private run, what a site writes into start/, recipe/ and snapshot/R/ has fr
 """
 
 import hashlib
+import re
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, FiniteFloat, NonNegativeInt, PositiveInt, ValidationError
@@ -64,7 +65,7 @@ class WireMessage(BaseModel):
         try:
             return cls.model_validate_json(data)
         except ValidationError:
-            what = cls.__name__.removeprefix("Run").lower()
+            what = re.sub("(?<=[a-z])(?=[A-Z])", " ", cls.__name__.removeprefix("Run")).lower()
             raise Refused(f"the run's {what} cannot be read: install the same version of disttrain on all hosts") from None
 
     @property

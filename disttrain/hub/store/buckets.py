@@ -44,7 +44,7 @@ _RENEW_KEYS = (
 )
 _GRANT_RIGHTS = (
     "the keys need s3:GetObject, s3:PutObject and s3:DeleteObject for the objects, and s3:ListBucket for the bucket itself. "
-    "Without that, S3 denies even a look for an object that is not there yet"
+    "Without that, S3 denies even a check for an object that is not there yet"
 )
 _ADVICE = {  # by the codes of permanent errors
     "AccessDenied": f"{_GRANT_RIGHTS}. If they have these, check the bucket's name and this host's clock",

@@ -147,7 +147,7 @@ class HubStore(Store):
         try:
             return DiskSpace.parse(data.decode())
         except ValueError:
-            raise Unreachable(f"{self._requests.place} answers with something that does not tell its room") from None
+            raise Unreachable(f"{self._requests.place} answers with something that is no report of its disk space") from None
 
     def close(self) -> None:
         self._requests.close()

@@ -130,4 +130,7 @@ class ChocoConfig(GossipConfig):
         if isinstance(self.compressor, PowerSGD):
             raise ValueError("power_sgd is an all-reduce, and gossip has none: take int8, block_top_k or sign")
         if isinstance(self.communication, SometimesConfig) or getattr(self.communication, "outside", 0) > 0:
-            raise ValueError("choco needs all peers to hear a worker, or none: take always, budget, or window with outside=0")
+            raise ValueError(
+                "choco needs all of a worker's peers to receive its message, or none: "
+                "take always, budget, or window with outside=0"
+            )

@@ -168,7 +168,9 @@ class ImportedConfig(Imported, ModelConfig):
         arguments = self.all_arguments(sizes)
         required = [each.name for each in inspect.signature(make).parameters.values() if each.default is each.empty]
         if missing := [name for name in required if name in _ANY_TASK.keys() - arguments.keys()]:
-            raise UserError(f"model.target={self.target} needs {', '.join(missing)}, and the data tells {', '.join(sizes)} only")
+            raise UserError(
+                f"model.target={self.target} needs {', '.join(missing)}, and the data provides {', '.join(sizes)} only"
+            )
         module = make(**arguments)
         if not isinstance(module, nn.Module):
             raise UserError(f"model.target={self.target} returned a {type(module).__name__}, not a torch.nn.Module")

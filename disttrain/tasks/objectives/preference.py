@@ -98,8 +98,8 @@ class Preference(LogitsObjective):
         saved = state_dict["reference"]
         if saved != self._sha256 and not legacy("references").was_rounded(self._reference, self._sha256, saved):
             files = "training.initial_weights" + " or objective.loss.origin" * isinstance(self.loss, INPO)
-            raise UserError(f"the reference is another one: model.path or {files} has changed since the run began. Restore it, "
-                            "or set another run.directory")  # fmt: skip
+            raise UserError(f"the reference model differs from the checkpoint's: model.path or {files} has changed since "
+                            "the run began. Restore it, or set another run.directory")  # fmt: skip
         self._sha256 = saved
 
     def unit(self, of_data: str) -> str | None:

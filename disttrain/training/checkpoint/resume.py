@@ -44,8 +44,8 @@ def newest_agreed(store: CheckpointStore, world: World, report: Callable[[str], 
         for fault in sorted(faults):
             report(fault)
     if any(everybody):
-        raise UserError(f"training.resume=auto, but no checkpoint in {store.directory} is whole; nothing was changed. "
-                        "Restore one, or start anew in another run.directory")  # fmt: skip
+        raise UserError(f"training.resume=auto, but no checkpoint in {store.directory} is complete and undamaged; "
+                        "nothing was changed. Restore one, or start anew in another run.directory")  # fmt: skip
     return None
 
 

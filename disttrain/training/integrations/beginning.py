@@ -122,8 +122,8 @@ def _exchange_sizes(world: World, own: dict[str, Any]) -> list[dict[str, Any]]:
         return world.exchange_metadata(own)
     first = world.exchange_metadata(own | {"samples": own["samples"] and 1})[0]
     if first["samples"] and not own["samples"]:
-        raise UserError(f"{world.label(0)} counts by the size of its data, which a private run tells no other site: give "
-                        "attach(samples=...) on every site, or on none")  # fmt: skip
+        raise UserError(f"{world.label(0)} is weighted by the size of its data, which a private run hides from the other "
+                        "sites: give attach(samples=...) on every site, or on none")  # fmt: skip
     return [first, own]
 
 

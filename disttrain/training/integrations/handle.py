@@ -76,7 +76,7 @@ class Training:
                 logger.info("privacy budget   %s", self.privacy)
             if self.site is not None and self.site.was_stopped:
                 logger.info(
-                    "to continue      make a new line, and start first a site that resumes its state of step %d", self.step
+                    "to continue      make a new join line, and start first a site that resumes its state of step %d", self.step
                 )
 
     def _log_skipped_batches(self) -> None:
@@ -196,7 +196,7 @@ class Handle:
         if training.site is None:
             raise UserError("validated() is for runs that sites join: average the loss yourself, or add join=LINE")
         if is_enough and training.privacy is not None:
-            raise UserError("a vote would tell of this site's data, which privacy=... forbids: remove is_enough")
+            raise UserError("a vote would reveal something about this site's data, which privacy=... forbids: remove is_enough")
         training.account.note_validation(float(loss), samples)
         training.account.vote(bool(is_enough))
 

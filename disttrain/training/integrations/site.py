@@ -366,7 +366,7 @@ class AttachedSite:
         if any(each is average for each in self._averages):
             return
         if self.should_stop or self._has_left:
-            logger.warning("this site has left the run, so merge_average() leaves the average its own: call it once before "
+            logger.warning("this site has left the run, so merge_average() cannot merge the average: call it once before "
                            "the loop, and the run's last step merges it")  # fmt: skip
         elif self._has_stepped:
             logger.info("sites are not in the same step at the same time, so the run's last step merges this average")

@@ -63,7 +63,9 @@ def check(loaded: LoadedConfig, workers: int) -> None:
     if config.training.compile:
         problems.append("training.compile: a simulation computes all workers' gradients at once, uncompiled: set it to false")
     if getattr(config.optimizer, "sharding", None) is not None:
-        problems.append("optimizer.sharding: a simulation has one process, and nobody to deal work to: set it to null")
+        problems.append(
+            "optimizer.sharding: a simulation has one process, and no other worker to divide the matrices with: set it to null"
+        )
     if getattr(config.strategy, "inner", "ddp") != "ddp":
         problems.append("strategy.inner: a simulation has one process, and nothing to shard: ddp computes the same")
     if problems:

@@ -146,7 +146,7 @@ def compare_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -
     rates = sorted([rate, first["rate"]])
     if first["optimizer"] != own["optimizer"]:
         logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "
-                    f"{first['optimizer']} at {first['rate']:g}; all make the outer step that suits the latter")  # fmt: skip
+                    f"{first['optimizer']} at {first['rate']:g}; all use the outer step that suits the latter")  # fmt: skip
     elif rates[1] >= RATE_WARNING_FACTOR * rates[0] and rates[1]:
         logger.warning(f"{world.own_label} has a learning rate of {rate:g}, and {world.label(0)} one of {first['rate']:g}: "
                        "check that this is meant")  # fmt: skip

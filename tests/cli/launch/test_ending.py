@@ -4,13 +4,14 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from disttrain.cli.launch.log_relay import WarningRelay
-from disttrain.cli.launch.supervision import Ending, Processes, ending_of, start_until_final
+from disttrain.cli.launch.supervision import Ending, Processes, ending_of, start_until_final, start_worker
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, USERS_MISTAKE
 
 
@@ -23,6 +24,16 @@ def test_a_worker_that_was_waited_for_in_vain_is_named_not_the_one_that_waited(t
     leave_report(tmp_path, 0, "peer", f"lost the connection to another worker {reason}")
     ending = ending_of({0: FAILED, 1: -9}, tmp_path)
     assert ending == Ending(FAILED, "rank 1 failed: it did not answer within launch.timeout", final=False)
+
+
+def test_a_signal_without_a_name_is_given_by_its_number(tmp_path):
+    assert ending_of({0: -40}, tmp_path).message == "rank 0 failed: it was killed by signal 40"
+
+
+def test_an_override_that_names_a_python_file_does_not_make_a_worker_a_script(tmp_path):
+    command = [sys.executable, "-c", "import sys; sys.stderr.write('said')", "data.paths=code.py"]
+    start_worker(command, tmp_path, {}, tmp_path / "rank0", on_terminal=True).wait()
+    assert (tmp_path / "rank0.log").read_text() == "said"
 
 
 def test_the_worker_that_raised_is_named_not_those_that_lost_it(tmp_path):

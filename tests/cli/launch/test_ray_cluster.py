@@ -123,7 +123,7 @@ def test_no_room_is_told_with_what_there_is(tmp_path):
     arguments = ["--spread", write_config(tmp_path), f"run.directory={tmp_path / 'run'}", "launch.timeout=5s"]
     code, _, error = finished([*RAY, *arguments], timeout=300)
     assert code == 2, error
-    assert "found no room within 5 s (launch.timeout) for 2 workers of 1 CPU, each on a node of its own" in error
+    assert "found no resources within 5 s (launch.timeout) for 2 workers of 1 CPU, each on a node of its own" in error
     assert "nodes: 1, with 2 CPU in all" in error
 
 

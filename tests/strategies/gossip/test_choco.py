@@ -260,7 +260,9 @@ def test_everybody_at_once_is_refused():
 
 @pytest.mark.parametrize("communication", [SometimesConfig(), WindowConfig(start=1, outside=0.2)])
 def test_peers_that_hear_now_and_then_are_refused(communication):
-    with pytest.raises(ValueError, match="all peers to hear a worker, or none: take always, budget, or window"):
+    with pytest.raises(
+        ValueError, match="all of a worker's peers to receive its message, or none: take always, budget, or window"
+    ):
         ChocoConfig(communication=communication)
 
 

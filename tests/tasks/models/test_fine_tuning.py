@@ -155,7 +155,7 @@ def test_a_preference_run_keeps_the_reference_that_an_earlier_release_has_rounde
     assert summary(tmp_path / "parts")["weights_sha256"] == summary(tmp_path / "straight")["weights_sha256"]
     save_model(tmp_path / "base", seed=1, dtype=torch.float32)
     assert train_here(config, tmp_path / "parts", "training.resume=auto", "training.steps=6") == 2
-    assert "the reference is another one" in capsys.readouterr().err
+    assert "the reference model differs" in capsys.readouterr().err
 
 
 def test_weights_are_as_readable_as_the_files_beside_them(base, tmp_path):

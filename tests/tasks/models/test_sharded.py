@@ -150,7 +150,7 @@ def an_unusual_model_learns(world):
     for objective in (NextToken(), Preference()):
         whole, sharded = both(world, Unusual)
         begun = learn_alike(world, whole, sharded, objective)
-    with pytest.raises(UserError, match="the reference is another one"):
+    with pytest.raises(UserError, match="the reference model differs"):
         begun.load_state_dict({"reference": "0" * 64})
     inputs, _ = batch_of(0, pairs=False)
     before = begun._reference(inputs)
