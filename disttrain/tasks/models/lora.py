@@ -114,7 +114,7 @@ def adapter_settings(folder: Path, lora: Lora | None) -> dict[str, Any]:
         }
         if wrong := [key for key, differing in differs.items() if differing]:
             raise UserError(f"model.lora.{wrong[0]} is not that of the adapter at model.path, which has rank {saved.get('r')}. "
-                            "To go on with that adapter, remove model.lora. For a new one, give the merged model as path")  # fmt: skip
+                            "To go on with it, remove model.lora. For a new adapter, give the merged model as path")  # fmt: skip
     return saved
 
 

@@ -27,7 +27,7 @@ def test_a_worker_that_was_waited_for_in_vain_is_named_not_the_one_that_waited(t
 
 
 def test_a_signal_without_a_name_is_given_by_its_number(tmp_path):
-    assert ending_of({0: -40}, tmp_path).message == "rank 0 failed: it was killed by signal 40"
+    assert ending_of({0: -40}, tmp_path).reason == "rank 0 failed: it was killed by signal 40"
 
 
 def test_an_override_that_names_a_python_file_does_not_make_a_worker_a_script(tmp_path):
