@@ -1,12 +1,16 @@
 """A coordinator's side of a compressed exchange: it decodes the sites' payloads, averages them, and compresses the mean.
 
+A *coordinator* is the process of an elastic run that averages, so that each site downloads one mean instead of all payloads. A
+payload is a site's compressed update of one *fragment*, a part of the model. If the spec ``has_work``, the payload ends with
+the site's *work* as a float64: its samples or tokens, which are its weight in the mean.
+
 A :class:`CodecSpec` from a site says how to decode the payloads. In a private run, the coordinator does not trust that spec, and
 checks it by :func:`can_average` before anything is allocated.
 
 The mean has at least four bits for each entry, and at least as many as the payloads. Its compression error is added to the
-fragment's next mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. A successor begins at zero, which loses one
-rounding error, but all sites still agree. Plain floats are averaged exactly as sites would do it, unless the owner has chosen a
-mean of `robust_means.py`.
+fragment's next mean: q = C(mean + e), e ← mean + e − q. Only the coordinator has e. One that takes over from another begins
+with e = 0, which loses one rounding error, but all sites still agree. Plain floats are averaged exactly as sites would do it,
+unless the run's owner has chosen a mean of `robust_means.py`.
 """
 
 import math
@@ -48,17 +52,21 @@ def can_average(spec: CodecSpec, size: int) -> bool:
 
 
 OF_MEANS = (LowBit(bits=4), Int8(), Cast(dtype="bf16"), Cast(dtype="fp32"), Cast(dtype="fp64"))
+"""The compressors that a mean may have, from the smallest payload to the largest."""
 A_LARGE_VECTOR = 2**20
 MOST_STACKED = 2**22
 """The entries of a mean that are computed at a time, unless one vector has more."""
 
 Runs = Sequence[tuple[int, int]]
-"""The sizes of a message's vectors, run-length encoded as pairs of (number of vectors, entries of each)."""
+"""The sizes of a message's vectors, run-length encoded as pairs of (number of vectors, entries of each).
+
+In this module's code, a ``run`` is one such pair, and not a training run.
+"""
 
 
 def compressor_of_mean(compressor: Compressor) -> Compressor:
     """Returns the smallest compressor of ``OF_MEANS`` whose payloads are about as large as those of ``compressor``, or larger."""
-    least = 0.9 * compressor.payload_bytes(A_LARGE_VECTOR)  # blocks may differ
+    least = 0.9 * compressor.payload_bytes(A_LARGE_VECTOR)  # at equal bits, block sizes change the bytes for scales a little
     return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
 
 
@@ -85,7 +93,7 @@ def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Ten
 class PayloadAverager:
     """Averages the payloads of one fragment, on the CPU. Raises a ValueError if it does not know the spec's compressors.
 
-    It implements ``Averager`` of `hub/protocol/coordinator.py`. A coordinator calls it from one thread, that of its ``run``.
+    It implements ``Averager`` of `hub/protocol/coordinator.py`. Only the thread in ``Coordinator.run()`` calls it.
     """
 
     def __init__(self, spec: CodecSpec, config: MeanConfig = PLAIN) -> None:
@@ -101,7 +109,7 @@ class PayloadAverager:
         try:
             message = self._rows([payload])[0]
             return norm_without_work(self._norm_of, message) if self._spec.has_work else self._norm_of(message)
-        except IndexError:
+        except IndexError:  # a damaged sparse payload has an index beyond its vector; with a NaN norm, the guards leave it out
             return math.nan
 
     def _norm_of(self, message: Tensor) -> float:
@@ -111,6 +119,7 @@ class PayloadAverager:
         return math.hypot(*(self._compressors[0].norm_of(part[:, 0], size) for part, (_, size) in parts))
 
     def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
+        """Returns the encoded mean, and each sender's weight in it. The weights are None if the payloads carry no work."""
         rows, work = self._rows(payloads), None
         if self._spec.has_work:
             rows, work = without_work(rows)
@@ -175,5 +184,6 @@ class PayloadAverager:
 
 
 def _portions(count: int, size: int) -> Runs:
+    """Cuts a run of ``count`` vectors into runs of about ``MOST_STACKED`` entries at most, to limit memory."""
     most = max(1, MOST_STACKED // max(1, size))
     return [(min(most, count - start), size) for start in range(0, count, most)]

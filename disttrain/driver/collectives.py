@@ -57,11 +57,12 @@ def _gather(
 
 
 def _reduce(tensor: Tensor, dst: Any = None, op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
-    return tensor, transpose_wire_bytes(_bytes(tensor), _size(group))  # the mean over the workers
+    """All ranks but the root send the tensor once. Counts the average, (n - 1) / n of it, which is an all-to-all's formula."""
+    return tensor, transpose_wire_bytes(_bytes(tensor), _size(group))
 
 
 def _reduce_scatter(output: Tensor, input_list: list[Tensor], op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
-    """Counts an all-reduce under gloo, which makes one and keeps a part of the result."""
+    """gloo implements reduce-scatter as an all-reduce, so it costs as much. Under nccl, it costs as much as an all-to-all."""
     by_nccl = output.is_cuda and "nccl" in dist.get_backend_config(group)
     return output, (transpose_wire_bytes if by_nccl else all_reduce_wire_bytes)(sum(map(_bytes, input_list)), _size(group))
 
@@ -142,7 +143,7 @@ _inside = threading.local()  # marks a thread that is in a collective: some call
 def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Context that adds the bytes and the waiting of third-party collectives to ``traffic``, and calls ``before`` ahead of each.
 
-    Calls from disttrain's own modules are left out, because a world counts its own traffic.
+    Calls from disttrain's own modules are left out, because a ``World`` (a strategy's process group) counts its own traffic.
     """
     with ExitStack() as stack:
         for module in (dist, distributed_c10d):  # the collectives for objects call the functions of distributed_c10d

@@ -1,12 +1,14 @@
 """Exchanges the workers' status: one small message with their loss, their speed, and whether they want to stop.
 
-The status is sent at the end of each of the balancer's measurement windows. A loop that logs metrics also sends it about once a
-second. All workers must choose the same steps for that, so they compute the next step from numbers that they have exchanged
-before. Workers that used their own clocks would drift apart and hang.
+Every worker's driver sends it by ``Strategy.agree``, an all-reduce mean. The *balancer* gives slow workers fewer samples or
+steps. It times *windows* of a few steps, and the status is sent at the end of each. A loop that logs metrics also sends it about
+once a second. All workers must choose the same steps for that, so they compute the next step from numbers that they have
+exchanged before. Workers that used their own clocks would drift apart and hang.
 
-Some strategies do not wait for all workers in every step. Their workers do not wait for a status either: they receive it some
-steps later, so a stop request takes up to two intervals. The logged loss is then each worker's own, and ``mean_loss`` is the last
-mean over workers. In an elastic run, the status piggybacks on the rounds: see `driver/elastic/status.py`.
+A strategy with ``agrees_late`` does not wait for all workers in every step. Its workers do not wait for a status either: they
+receive it *late*, some steps after sending, so a stop request takes up to two intervals. The logged loss is then each worker's
+own, and ``mean_loss`` is the last mean over workers. In an elastic run, the status piggybacks on the rounds: see
+`driver/elastic/status.py`.
 """
 
 import sys
@@ -89,7 +91,7 @@ class StatusExchange:
         self.own, self.loss = LossMean(), LossMean()
         self._metrics: dict[str, float] = {}
         self._stop = self._finished = self._is_late = False
-        self._loop_ends_steps = False
+        self._loop_ends_steps = False  # whether the loop calls end_step(); if not, only the balancer's windows cause messages
         self._log_every = 1
         self._last_step = self._next = sys.maxsize
         self._until_next = 1
@@ -121,7 +123,7 @@ class StatusExchange:
         return self._metrics
 
     def count(self, loss: float | Tensor | None, weight: float = 1.0, tokens: int = 0) -> None:
-        """Counts a step in which this worker has trained."""
+        """Counts a step in which this worker has trained. Only the subclass for elastic runs uses ``tokens``."""
         if loss is not None:
             self.own.add(loss * weight, weight)
             if self._is_late:
@@ -161,17 +163,19 @@ class StatusExchange:
             if is_due:
                 self._send_late(step, stop, finished)
         elif is_due or at_once:
-            since_record = step % self._log_every
-            is_recorded = at_once or not since_record  # which step is the last must not depend on the time
-            message = self._message(step, stop, finished and is_recorded, SECONDS_BETWEEN, self._take_effort(step))
+            steps_since_log = step % self._log_every
+            # A run finishes only in a logging step. The clock chooses the other messages' steps, which no rerun would repeat.
+            is_logging_step = at_once or not steps_since_log
+            message = self._message(step, stop, finished and is_logging_step, SECONDS_BETWEEN, self._take_effort(step))
             status = self._receive(self._strategy.agree(message))
             self.loss.add(status.loss, status.weight)
-            self._schedule(step, min(int(status.until_next), self._log_every - since_record))
+            self._schedule(step, min(int(status.until_next), self._log_every - steps_since_log))
 
     def _send_late(self, step: int, stop: bool, finished: bool) -> None:
         """Starts a message without waiting for it, and decides when it is read.
 
-        A message with efforts is read when workers wait for each other anyway. Any other is read when the next one is sent.
+        A message with efforts is read when workers wait for each other anyway: at the ``landing``, the step that applies the mean
+        of the round that has just ended. If none has, it is read a window later. Any other is read when the next one is sent.
         """
         self._schedule(step, self._until_next)
         effort, total_steps = self._take_effort(step), self._strategy.context.total_steps

@@ -11,7 +11,8 @@ seen. A member that was not seen for ``forget_after`` rounds is no longer pinged
 that is merely not sampled for so long. Here every member is pinged now and then.
 
 If no new round begins for long, a member times out and begins one with its newest model, unless another member has a newer one.
-This one rule starts the run, makes newcomers known, and recovers from any failure. A lost round counts, and changes nothing.
+This one rule starts the run, makes newcomers known, and recovers from any failure. A lost round, such as one whose
+aggregators have died, uses up its number and leaves the model as it was. `decentralized.py` runs the members.
 """
 
 import hmac
@@ -78,14 +79,15 @@ class MemberMessage(NamedTuple):
 
 
 class Member:
-    """Member ``number`` of ``len(heard)``. ``x [d]`` is the model of the newest round in ``last_seen``.
+    """Member ``number`` of ``len(last_seen)``. It starts with ``x [d]``, the model of the newest round in ``last_seen``.
 
     The caller delivers the messages that the methods yield, also those to this member itself, and calls :meth:`tick` at the time
     ``due``. One thread at a time may call it. Tensors that come in or go out are never changed.
 
     Attributes:
-        heard: int32 ``[N]``, the last round in which each member was seen.
-        x, x_round: this member's newest model, and its round.
+        last_seen: int32 ``[N]``, the last round in which each member was seen.
+        x, x_round: this member's newest model, and its round. That may lag behind :attr:`newest`, as only sampled members and
+            aggregators get models.
         due: the time of the next timeout.
     """
 
@@ -119,6 +121,7 @@ class Member:
     def order(self, round: int) -> list[int]:
         """Returns the recently seen members, in the order in which ``round`` samples them."""
         live = (self.last_seen >= round - self._config.forget_after).nonzero()[:, 0]
+        # A cohort of all live members is a permutation of them. It depends only on the seed, the round, and who is live.
         return UniformConfig().cohort(live, live, len(live), self._seed, round).tolist()
 
     def receive(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
@@ -147,7 +150,11 @@ class Member:
                 self._reset_timeout(now)
 
     def trained(self, now: float, job: MemberMessage, moved: Sum | None) -> Iterator[MemberMessage]:
-        """Takes the result of a ``TRAIN`` job: the change of the model. None, or a weight of 0, means that the job has failed."""
+        """Takes the result of a ``TRAIN`` job, and sends the trained model to the aggregators.
+
+        ``moved.mean`` is the change of the model, and ``moved.weight`` its weight in the aggregate. None, or a weight of 0, means
+        that the job has failed.
+        """
         if job.round == self.newest:
             self._reset_timeout(now)
             if moved and moved.weight:
@@ -187,7 +194,7 @@ class Member:
 
     def _ping(self, now: float) -> Iterator[MemberMessage]:
         before, self.due = self._asked, now + self._config.answer_within
-        self._asked = min(3 * before or self._wanted, len(self._order))
+        self._asked = min(3 * before or self._wanted, len(self._order))  # first as many as wanted; each retry triples that
         yield from (self._message_to(member, Kind.ASK) for member in self._order[before : self._asked])
 
     def _deliver(self, now: float, message: MemberMessage) -> Iterator[MemberMessage]:
@@ -206,6 +213,7 @@ class Member:
     def _reset_timeout(self, now: float) -> None:
         """Sets ``due``. Aggregators time out first, then the members with the newest models, each at a different time."""
         jitter = random.key(self._seed, random.Stream.COHORT, self.newest, self.number) / 2**63
+        # Each round by which the model lags adds one timeout, but 9 at most, so that a member with an old model still acts.
         factor = 0.5 if self._updates else 1 + min(self.newest - self.x_round, 9) + jitter
         self._pending, self.due = None, now + self._config.patience * factor
 

@@ -20,6 +20,7 @@ from disttrain.core.errors import UserError, needs_extra
 from disttrain.core.log import bars_on_the_screen, logger
 
 DESCRIPTION = ("config.json", "generation_config.json", "adapter_config.json")
+"""The config files, which this module calls a model's *description*."""
 TOKENIZER = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "vocab.json", "vocab.txt",
     "merges.txt", "*.model", "chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja",
@@ -120,6 +121,7 @@ def _local_folder(source: str) -> Path:
 
 
 def _client(source: str) -> Any:
+    """Imports ``huggingface_hub``. If that is not installed, the error goes on from ``what`` with "needs the packages ..."."""
     what = f"{source} is no folder here, and a name on Hugging Face"
     import_extra("huggingface_hub.constants", what)
     import_extra("huggingface_hub.errors", what)
@@ -142,7 +144,7 @@ def _newest_commit(client: Any, source: str, revision: str, patterns: Sequence[s
             info = client.HfApi().model_info(source, revision=revision, timeout=METADATA_TIMEOUT_SECONDS)
         except (client.errors.RepositoryNotFoundError, client.errors.RevisionNotFoundError, client.errors.HFValidationError):
             raise
-        except Exception:  # each version of the client has the errors of another HTTP library
+        except Exception:  # any network failure; its type depends on the HTTP library that the client's version uses
             if (cached := _cached_commit(client, source, revision, patterns)) is None:
                 raise
             if not is_commit(revision):

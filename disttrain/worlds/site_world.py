@@ -1,10 +1,14 @@
-"""The world of a sharded worker. Each of the worker's processes runs the strategy on the parameters that it owns.
+"""Lets the several processes of an FSDP worker (a *site*) act as one rank towards the other workers.
+
+A *world* is a strategy's process group, whose ranks are workers. A *lane* is a world with a background thread, and a *job* is a
+function that runs there. Each of the site's processes runs the strategy on the parameters that it owns, with a ``SiteWorld``.
 
 Only the *leader*, the worker's rank 0, is connected to the other workers. The *followers* communicate through it:
 
-- For an *update*, the leader gathers all processes' parts, joins them into the message of a whole model, exchanges that, and
-  scatters the result. So no payload shows how a worker is sharded.
-- For any other exchange, the leader sends its own row, and broadcasts the result to the followers.
+- For an *update* of the model, the leader gathers all processes' parts, joins them into the message of a whole model, exchanges
+  that, and scatters the result. So no payload shows how a worker is sharded.
+- For any other exchange, the leader sends its own *row*, the tensor ``[1, b]`` that a worker contributes. It broadcasts the
+  result to the followers.
 
 All processes of a worker must make the same calls, and start the same jobs, in the same order.
 """
@@ -39,8 +43,8 @@ class SiteWorld(WorldWrapper):
     Only the training thread may call it. Jobs use a :class:`SiteLane`.
 
     Attributes:
-        on_start: a follower's callback before each job. It takes part in the collective by which the leader's lane samples the
-            anchor at that moment.
+        on_start: is called before each job starts. In an elastic run, the leader's lane then reads some weights of the common
+            model for a checksum, which is a collective of the site. The followers make their matching call here.
     """
 
     site: ShardGroup
@@ -56,34 +60,42 @@ class SiteWorld(WorldWrapper):
         self._num_parts = site.from_leader(lambda: self.inner.num_parts)
 
     def divide(self, part: ModelPart, whole: Sequence[Fragment], kept: Sequence[Sequence[Fragment]]) -> None:
-        """Stores how the model is sharded: this process's ``part``, the ``whole`` fragments, and what each rank has ``kept``."""
+        """Stores how the model is sharded: this process's ``part``, the ``whole`` fragments, and what each rank has ``kept``.
+
+        A fragment is a group of parameters that is exchanged in one message. ``kept[rank][i]`` is a rank's part of ``whole[i]``.
+        """
         self.part, self.whole, self.kept = part, whole, kept
 
     @property
     def side(self) -> World:
+        """The world for the driver's own exchanges. Other wrappers return ``inner``, but a follower's reaches nobody."""
         return self
 
     @property
     def outer(self) -> World:
+        """The world between the sites' leaders. It is outside the site, but this wrapper holds it as ``inner``."""
         return self.inner
 
     @property
     def members(self) -> list[int]:
-        """The present workers. A follower assumes all founders, because only the leader knows the members of an elastic run."""
+        """The present workers. Only the leader knows who has joined or left, so a follower assumes the run's original workers."""
         return self.inner.members if self.site.is_leader else list(range(self.size))
 
     @property
     def num_parts(self) -> int:
+        """The number of parts of the data set. Everywhere else in this module, a part is a process's piece of the model."""
         return self._num_parts
 
     def note_members(self) -> None:
-        """Broadcasts the leader's ``num_parts`` and ``lacks_founders``, on which the next step's batches depend."""
+        """Broadcasts the leader's ``num_parts``, and whether an original worker is missing. The next batches depend on both."""
         self._num_parts, self.lacks_founders = self.site.from_leader(lambda: (self.inner.num_parts, self.inner.lacks_founders))
 
     def once(self, act: Callable[[World], Value]) -> Value:
+        """Calls ``act`` with the leaders' world in the leader alone, and returns its result in all of the site's processes."""
         return self.site.from_leader(lambda: act(self.inner))
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        """Returns a lane of all workers. It ignores ``in_step``, the request for nccl: messages pass through host memory."""
         if ranks is not None:
             raise ValueError("sharded workers have no lanes for groups of them")
         if not (self.elastic and self._lanes):  # all lanes of an elastic run are one
@@ -160,6 +172,8 @@ class SiteLane(WorldWrapper, Lane):
             return self.site.await_answer(self._channel)
 
     def once(self, act: Callable[[World], Value]) -> Value:
+        """Like :meth:`SiteWorld.once`, but in a job: the leader calls ``act`` with the real lane."""
+
         @wraps(act)
         def job() -> Value:
             return self.site.answer(lambda: act(self.inner), self._channel) if self.site.is_leader else self._await_leader()
@@ -167,6 +181,8 @@ class SiteLane(WorldWrapper, Lane):
         return self._in_a_job(job)
 
     def over_parts(self, values: Tensor) -> Tensor:
+        """Sums small ``values`` over the site's processes, in a job. Nothing is sent to other workers."""
+
         def job() -> Any:
             collect = partial(self.site.collect, values.cpu(), self._channel)
             return self.site.answer(lambda: sum(collect()), self._channel) if self.site.is_leader else self._await_leader(collect)
@@ -184,6 +200,7 @@ class SiteLane(WorldWrapper, Lane):
         return self._in_a_job(lambda: self._relay(exchange, [message.rows], message.codec, number))
 
     def with_whole(self, exchange: Callable[..., Result], *vectors: Tensor, codec: Codec = ONE_VECTOR) -> Result:
+        """Calls ``exchange`` in the leader with the whole model's ``vectors``. Each process passes and gets its own part."""
         return self._in_a_job(lambda: self._relay(exchange, vectors, codec, 0))
 
     def exchange_by_rows(self, x: Tensor, round: MixingRound, codec: Codec = ONE_VECTOR) -> Iterator[tuple[slice, Tensor]]:
@@ -211,6 +228,7 @@ class SiteLane(WorldWrapper, Lane):
         def part_for(whole: Result, rank: int) -> Result:
             return _part_of(whole, codec, layout, layouts[rank], parts[rank][0])
 
+        # The leader runs the first lambda once. The second makes each follower's answer from (result, rank).
         whole = self.site.answer(lambda: exchange(self.inner, *wholes), self._channel, lambda *its: _as_plain(part_for(*its)))
         result = part_for(whole, 0)
         return result._replace(rows=result.rows.to(own[0].device))
@@ -228,7 +246,7 @@ def _part_of(whole: Result, codec: Codec, layout: Layout, its_layout: Layout, se
     """Cuts the parameters of ``its_layout`` out of a result, for the process that has ``sent`` that row."""
     codec = codec.of_the_mean if whole.is_mean else codec
     rows = whole.rows.new_zeros(len(whole.rows), codec.places(its_layout)[1])
-    if its_layout.units[0].name == FILLER:
+    if its_layout.units[0].name == FILLER:  # a dummy parameter, in a process that owns nothing of this fragment
         filler = codec.zeros(1, rows) if whole.is_mean else sent
         rows[:, : filler.shape[1]] = filler
     _copy(codec, whole.rows, layout, rows, its_layout)
@@ -243,7 +261,7 @@ def _copy(codec: Codec, rows: Tensor, layout: Layout, into: Tensor, its_layout: 
 
 
 def _as_plain(result: Result) -> list[Any]:
-    """Turns a result into the tensors and plain values that ``pack`` can send."""
+    """Turns a result into tensors and plain values, because the site's messages (`packing.py`) can hold nothing else."""
     attendance = result.attendance
     lists = {"contributors": list(attendance.contributors), "places": list(attendance.places)}
     return [result.rows, result.is_mean, asdict(attendance) | lists]

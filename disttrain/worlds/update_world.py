@@ -1,7 +1,12 @@
-"""The world of a strategy whose config sets ``runs_anywhere``. It turns each plain ``mean`` into an ``exchange_update``.
+"""Lets a user's strategy that only calls ``world.mean`` work in elastic runs and under FSDP.
 
-So the strategy gets the guards of an elastic run, and works in a sharded worker, without knowing of either. All other primitives
-raise a UserError.
+If a strategy's config sets ``runs_anywhere``, `strategies/anywhere.py` wraps its *world* (its process group) in an
+``UpdateWorld``. That turns each ``mean`` into an ``exchange_update``, and refuses all other collectives.
+
+A plain mean is an all-reduce of any tensor. An *update* is known to be laid out like the strategy's flat parameter vector ``x``,
+and has a header that describes it. The layout lets an FSDP worker join its processes' shards into one message. The header lets
+the *guards* of an elastic run leave out a vector that is not finite, or far too large. The result also has an *attendance*,
+which says whose vectors have counted. The strategy sees none of this: it gets only the mean.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +24,7 @@ ONLY_MEANS = "a strategy with runs_anywhere = True exchanges only means of vecto
 Describe = Callable[[], tuple[Header, torch.Size]]
 """Returns the header of the next update, and the shape of the strategy's vector. It runs in the training thread."""
 Note = Callable[[Attendance], None]
-"""Receives an update's attendance. It runs in the training thread, when that takes the job's result."""
+"""Tells the driver who has counted in an update. It runs in the training thread, when that takes the job's result."""
 
 
 class _Updates(WorldWrapper):
@@ -36,7 +41,7 @@ class _Updates(WorldWrapper):
 
 
 class UpdateWorld(_Updates):
-    """The strategy's world. Its blocking ``mean`` runs as a job on a lane, because only a lane may exchange updates."""
+    """The strategy's world. Its blocking ``mean`` runs in a background thread (a lane), as only lanes exchange updates."""
 
     def __init__(self, inner: World, describe: Describe, note: Note) -> None:
         super().__init__(inner, describe, note)
@@ -65,10 +70,10 @@ class _UpdateLane(_Updates, Lane):
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         (header, shape), attendances = self.describe(), list[Attendance]()
 
-        def run(*lent: Any) -> Any:
+        def run(*job_arguments: Any) -> Any:
             self._running = header, shape, attendances
             try:
-                return job(*lent)
+                return job(*job_arguments)
             finally:
                 self._running = None
 

@@ -1,4 +1,8 @@
-"""The commands for the store of an elastic run: ``hub``, ``new-run``, ``continue-run``, ``list-runs`` and ``remove-run``."""
+"""The commands for the store of an elastic run: ``hub``, ``new-run``, ``continue-run``, ``list-runs`` and ``remove-run``.
+
+A *store* is the hub server, S3 bucket or folder through which sites exchange. A *join line* is the text with a run's address and
+secret. The functions' docstrings are the commands' help, and `docs/commands.md` is generated from them.
+"""
 
 from pathlib import Path
 from typing import Annotated
@@ -29,9 +33,10 @@ def hub(
         listen: An address of this host and a port. 0.0.0.0:4242 or [::]:4242 lets other hosts in.
         folder: Where it keeps its objects, its certificate, and its address in the file `address`. Default: runs/hub.
         max_disk: The most that its objects may take.
-        behind: The URL of a reverse proxy that ends TLS, such as https://example.org/hub. The hub then speaks plain HTTP.
-        coordinate: Also make a run, print its line, and be its coordinator. When that run is over, make the next. The file
-            `line` in the folder has the present line. This host can then read these runs, and needs torch.
+        behind: The URL of a reverse proxy that terminates TLS, such as https://example.org/hub. The hub then speaks plain HTTP.
+        coordinate: Also make a run, print its join line (its address and secret), and average its updates as its coordinator.
+            When that run is over, make the next. The file `line` in the folder has the present join line. This host can then read
+            these runs, and needs torch.
     """
     from disttrain.cli.launch.coordinating_hub import check_installation, coordinate_runs
     from disttrain.core.quantities import parse_size
@@ -45,16 +50,17 @@ def hub(
 
 
 def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1, private: bool = False) -> None:
-    """Make an empty run on a hub, in a bucket or in a shared folder, and print the line by which scripts join it.
+    """Make an empty run on a hub, in a bucket or in a shared folder, and print its join line.
 
-    `disttrain train --elastic --hub LINE` can begin it too. The line holds the run's secret. Wherever it is asked for, env:NAME
-    or @FILE may stand in its place.
+    The join line holds the run's address and secret. Scripts join the run with it, and `disttrain train --elastic --hub LINE` can
+    begin the run too. Wherever a join line is asked for, env:NAME or @FILE may stand in its place.
 
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
-        min_workers: The run waits while it has fewer sites. Scripts that divide one data set make so many parts of it.
-        private: Print the owner's line of a run whose sites see only means. It needs a hub, `disttrain coordinate OWNER`, and
-            `disttrain invite OWNER NAME` for each site. No mean then has fewer updates than --min-workers.
+        min_workers: The run waits while it has fewer sites. Scripts that divide one data set cut it into this many parts.
+        private: Make a run whose sites see only the mean of all updates, and never another site's own. Prints the owner's join
+            line, OWNER. The run needs a hub, `disttrain coordinate OWNER`, and `disttrain invite OWNER NAME` for each site. No
+            mean then has fewer updates than --min-workers.
     """
     from disttrain.hub.protocol.connection import as_user_errors
     from disttrain.hub.protocol.messages import RunTerms
@@ -71,13 +77,14 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
 
 
 def continue_run(owner: Annotated[str, Parameter(name="OWNER")], address: Address, /) -> None:
-    """Let a private run of scripts go on from its sites' checkpoints, and print its line OWNER for that hub.
+    """Continue a private run of training scripts on the hub at ADDRESS, and print the owner's new join line.
 
-    Give it after the hub was lost or put back from a backup, after all sites have ended, or to take the run to another hub. Sites
-    keep their invitations and keys. A federated run needs only its own command.
+    Use this command after the hub was lost or restored from a backup, after all sites have ended, or to move the run to another
+    hub. Sites resume from their checkpoints, and keep their invitations and keys. A federated run does not need this command: its
+    owner starts `disttrain federated` again.
 
     Args:
-        owner: The line that begins with owner-, or env:NAME or @FILE that holds it.
+        owner: The join line that begins with owner-, or env:NAME or @FILE that holds it.
         address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
     """
     from disttrain.hub.private.continuing import continue_scripts, words_for_sites
@@ -91,7 +98,7 @@ def continue_run(owner: Annotated[str, Parameter(name="OWNER")], address: Addres
 
 
 def list_runs(address: Address, /) -> None:
-    """List the runs that a hub keeps, with their size and age. A run's line is not enough for that.
+    """List the runs that a hub keeps, with their size and age. This needs the hub's address, not a run's join line.
 
     Args:
         address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
@@ -102,12 +109,12 @@ def list_runs(address: Address, /) -> None:
 
 
 def remove_run(address: Address, run: Annotated[str, Parameter(name="RUN")], /, *, force: bool = False) -> None:
-    """Remove a run from a hub, for good. Its line is void afterwards. The sites keep their checkpoints and results.
+    """Remove a run from a hub, for good. Its join line is void afterwards. The sites keep their checkpoints and results.
 
     Args:
         address: The address that `disttrain hub` prints, or env:NAME or @FILE that holds it.
-        run: Its name, as `disttrain list-runs` shows it. Or its line, or env:NAME or @FILE that holds that.
-        force: Also if it has been written to in the last 30 seconds. Sites that still train lose the run.
+        run: Its name, as `disttrain list-runs` shows it. Or its join line, or env:NAME or @FILE that holds that.
+        force: Remove it even if it has been written to in the last 30 seconds. Sites that still train lose the run.
     """
     from disttrain.hub.server import maintenance
 

@@ -1,4 +1,7 @@
-"""The samples on which a model is evaluated: all of a file's, encoded as the run's were, or those that the run validated on."""
+"""The samples on which a model is evaluated: all of a file's, encoded as the run's were, or those that the run validated on.
+
+``disttrain evaluate`` calls :func:`corpus_for`. *Prepared* data are a folder of text that was tokenized in advance.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -30,12 +33,15 @@ def corpus_for(config: RunConfig, file: str | None) -> Corpus:
         return config.build_corpus()
     data = _data_config_for(config.data_for_model(), file)
     if isinstance(data, FilesConfig) and getattr(config.data, "tokenizer", "") is None:
-        data = data.model_copy(update={"tokenizer": None, "tokenizer_revision": None})  # so that it is fitted to the model
+        # The run names no tokenizer, and data_for_model() has filled in the model's. Unset it again: only then does
+        # build_corpus() check the tokens against the model, and limit them to its vocabulary.
+        data = data.model_copy(update={"tokenizer": None, "tokenizer_revision": None})
     corpus = config.model_copy(update={"data": data}).build_corpus()
     if isinstance(data, PreparedConfig):
         return replace(corpus, description=f"the prepared tokens in {file}")
     if isinstance(data, WholeText):
         return corpus
+    # Other configs have split the file for training and validation. Join both splits, and put their total in the description.
     both = JoinedDataset((corpus.train, corpus.validation))
     return replace(corpus, validation=both, description=SPLIT.sub(rf"{len(both):,} \1", corpus.description, count=1))
 
@@ -53,6 +59,7 @@ def _data_config_for(data: DataConfig, file: str) -> DataConfig:
         return WholeText.model_validate(dict(data) | {"paths": [file]})
     if isinstance(data, FilesConfig):
         return data.model_copy(update={"paths": [file]})
+    # Prepared and built-in data cannot read a raw file. Take the config that reads the same kind of samples: pairs, or text.
     kind = PreferencesConfig if isinstance(data, NextLineConfig) else WholeText
     return kind(paths=[file], tokenizer=tokenizer, sequence_length=length)
 

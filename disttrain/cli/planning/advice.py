@@ -1,4 +1,11 @@
-"""Three lines of advice in ``disttrain plan``: the daily use of a bucket, the gain of one more worker, and of a coordinator."""
+"""Builds the text of three lines of advice that ``disttrain plan`` prints. An empty string means no advice.
+
+- :func:`bucket_advice`: the requests and bytes per day, if the run exchanges through an S3 bucket.
+- :func:`one_more`: the gain of one more worker.
+- :func:`coordinator`: the download that sites save if one process averages their payloads.
+
+A *rehearsal* is a dry run of a strategy's first rounds on a small stand-in for the model, which records what is sent.
+"""
 
 from disttrain.cli.planning.choice import LONGEST_REHEARSAL, ForecastInputs, forecast, rehearsal_of, rounds_that_gain
 from disttrain.compression.coordinator_mean import compressor_of_mean
@@ -14,7 +21,7 @@ from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 
 REPORT_BYTES = 48
-"""``auto``'s workers exchange their measurements once in a round."""
+"""The size of the timings that each of ``auto``'s workers sends once in a round: the six int64 of a ``measuring.Report``."""
 
 
 def bucket_advice(strategy: StrategyConfig, situation: ForecastInputs) -> str:
@@ -38,10 +45,11 @@ def _can_be_planned(strategy: StrategyConfig) -> bool:
 
 
 def daily_use_of_auto(situation: ForecastInputs) -> tuple[str, DailyUse]:
-    sites, step = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
+    """Returns the words for the rounds that the strategy ``auto`` would choose, and their daily use of a bucket."""
+    sites, step_microseconds = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
     cost_saving = CostSaving.for_a_bucket(situation.steps)
     load = LinkLoad.of(situation.layout, situation.entry_bytes, sites, elastic=True, cost_saving=cost_saving)
-    rounds = decide(load, situation.link.speed, step, step, may_average_gradients=False)
+    rounds = decide(load, situation.link.speed, step_microseconds, step_microseconds, may_average_gradients=False)
     assert rounds is not None
     sizes = [load.fragment_bytes] * load.fragments + [REPORT_BYTES]
     return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
@@ -58,6 +66,7 @@ def daily_use(strategy: StrategyConfig, situation: ForecastInputs) -> DailyUse |
     else:  # each of two workers sends its payload once, as a site does
         rehearsal = rehearsal_of(rehearsed, situation.layout, 2)
         sizes = [message.wire_bytes for message in rehearsal.sent]
+    # `sent` leaves out the untypical first round, which has `first_steps`. The ratio undoes a shortening of the period.
     steps = (rehearsal.steps - rehearsal.first_steps) * strategy.build().period / rehearsed.build().period
     return DailyUse.of(sites, sizes, steps * forecast(strategy, situation).step_seconds) if sizes else None
 
@@ -73,9 +82,9 @@ def one_more(situation: ForecastInputs) -> str:
 
 def coordinator(situation: ForecastInputs) -> str:
     """Returns the line on the bytes that a coordinator saves. It is empty unless an elastic run would gain by one."""
-    signs = ThinLinkConfig().compressor
+    compressor = ThinLinkConfig().compressor  # the default, which sends the signs of a delta
     sizes = [unit.numel for unit in situation.layout.units]
-    payload, mean = (sum(map(each.payload_bytes, sizes)) for each in (signs, compressor_of_mean(signs)))
+    payload, mean = (sum(map(each.payload_bytes, sizes)) for each in (compressor, compressor_of_mean(compressor)))
     gathered = (len(situation.workers) - 1) * payload
     if gathered < WORTH_A_COORDINATOR * mean:
         return ""

@@ -3,6 +3,10 @@
 As in torch, the tensors of a state dict share memory with the weights, so a write reaches the model at once. If the script still
 holds them when a step or an exchange is about to change the weights, they get memory of their own, and so keep their values. A
 later write into such a tensor is copied to the model.
+
+Here we depart from torch, whose state dict would follow training. So ``best = model.state_dict()`` stays the model of its step,
+even if the script does not clone it. In this module, a *move* is a change of the weights' values by a step or an exchange, and
+an *entry* is one number of a tensor.
 """
 
 from collections.abc import Iterator
@@ -40,7 +44,7 @@ def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
         own[written] = now[written]
 
 
-class _Entry:
+class _TrackedTensor:
     """A tensor of a state dict. ``_alias`` shares its memory and version counter, and so shows a write after it was dropped."""
 
     def __init__(self, name: str, tensor: Tensor, parameter: Tensor) -> None:
@@ -76,12 +80,16 @@ class _Entry:
 
 
 class StateDicts:
-    """Tracks the tensors that ``module.state_dict()`` returns for the parameters of ``vector``, until :meth:`close`."""
+    """Tracks the tensors that ``module.state_dict()`` returns for the parameters of ``vector``, until :meth:`close`.
+
+    ``vector`` is the flat buffer in which the strategy sees the trained parameters. The driver calls the methods from the
+    training thread, and the hook runs in whichever thread calls ``state_dict()``. There is no lock.
+    """
 
     def __init__(self, module: nn.Module, vector: ParameterVector) -> None:
         self._vector = vector
-        self._live: list[_Entry] = []
-        self._separate: list[_Entry] = []
+        self._live: list[_TrackedTensor] = []
+        self._separate: list[_TrackedTensor] = []
         self._is_temporary = self._is_for_a_file = False
         self._logged: set[str] = set()
         self._hook = module.register_state_dict_post_hook(UncopiedHook(self._after_state_dict))
@@ -92,17 +100,17 @@ class StateDicts:
     @property
     def were_written(self) -> bool:
         """Whether the script has written weights through a state dict that it still holds, since the weights last moved."""
-        return any(entry.is_held and entry.was_written for entry in self._live)
+        return any(tracked.is_held and tracked.was_written for tracked in self._live)
 
     def before_a_move(self, is_a_step: bool = False) -> None:
         """Gives the tensors that the script still holds memory of their own, because the weights are about to change."""
         if not self._live:
             return
-        held = [entry for entry in self._live if entry.is_held]
+        held = [tracked for tracked in self._live if tracked.is_held]
         self._live = []
         with torch.inference_mode(False):  # or the copies would have no version counter
-            for entry in held:
-                entry.separate()
+            for tracked in held:
+                tracked.separate()
         self._separate += held
         if held and is_a_step and KEPT not in self._logged:
             self._logged.add(KEPT)
@@ -110,20 +118,21 @@ class StateDicts:
 
     def take_late_writes(self, warns: bool = True) -> None:
         """Copies to the model what the script has written into tensors with memory of their own."""
-        for entry in self._separate:
-            if entry.was_written:
-                entry.reunite()
+        for tracked in self._separate:
+            if tracked.was_written:
+                tracked.reunite()
                 if warns and WRITTEN_LATE not in self._logged:
                     self._logged.add(WRITTEN_LATE)
-                    logger.warning(WRITTEN_LATE.format(name=entry.name))
-        self._separate = [entry for entry in self._separate if entry.is_held and not entry.was_written]
+                    logger.warning(WRITTEN_LATE.format(name=tracked.name))
+        self._separate = [tracked for tracked in self._separate if tracked.is_held and not tracked.was_written]
 
     @contextmanager
     def of_temporary_weights(self) -> Iterator[None]:
-        """Context for weights that are in the module only for a time. A state dict keeps them, and so does every view of it.
+        """Context in which the module has temporary weights, such as the workers' common model inside ``exported()``.
 
-        The first state dict moves the parameters into new memory. At the end they return to the vector, and leave that memory to
-        it.
+        A state dict that is taken here keeps the temporary values afterwards, and so do views of its tensors. For that, the first
+        ``state_dict()`` gives the parameters new memory. At the end, the parameters point into the vector again, and the state
+        dict alone has the new memory.
         """
         try:
             with replaced(self, "_is_temporary", True):
@@ -158,6 +167,6 @@ class StateDicts:
             if self._vector.is_in_vector(parameter):
                 parameter.data = parameter.data.clone()
             return parameter.detach()
-        tensor = parameter.data  # it has a version counter of its own, which no optimizer moves
-        self._live.append(_Entry(name, tensor, parameter))
+        tensor = parameter.data  # it has a version counter of its own, which no optimizer increments
+        self._live.append(_TrackedTensor(name, tensor, parameter))
         return tensor

@@ -1,4 +1,11 @@
-"""Redeems a site's invitation: the site makes a key of its own, claims the invitation with it, and waits for the owner."""
+"""Redeems a site's invitation: the site makes a key of its own, claims the invitation with it, and waits for the owner.
+
+A site of a private run does this when it first opens the run's store. The invitation, ``line``, is the join line that the run's
+owner has given it: ``site-SECRET...@HUB``. Later, the site logs in with the key that it has saved.
+
+Success usually arrives as an exception. Once the owner has admitted the site, the hub refuses the invitation as ``USED``, which
+raises ``Cancelled``. The site then tries its own key, and so learns whether it was the one admitted.
+"""
 
 import json
 import os
@@ -38,7 +45,10 @@ def key_file(line: SiteLine) -> Path:
 
 
 def open_as_site(line: SiteLine, redeems: bool = True) -> PrivateStore:
-    """Returns the store of an admitted site. Raises a UserError if the invitation is used up or revoked."""
+    """Returns the store of an admitted site. Raises a UserError if the invitation is used up or revoked.
+
+    With ``redeems``, a site that is not admitted yet claims its invitation, and waits for the owner.
+    """
     path = key_file(line)
     with as_user_errors():
         if (store := _if_admitted(line, path)) is None and redeems:
@@ -47,7 +57,7 @@ def open_as_site(line: SiteLine, redeems: bool = True) -> PrivateStore:
             except Cancelled as error:
                 if NO_SUCH_RUN in str(error):
                     raise NotOnTheHub(UNKNOWN.format(line.place)) from None
-                if USED not in str(error):  # which is also how this site learns that it has been admitted
+                if USED not in str(error):  # USED may mean success: the key is tried next
                     raise
             store = _if_admitted(line, path)
     if store is not None:
@@ -61,13 +71,14 @@ def open_as_site(line: SiteLine, redeems: bool = True) -> PrivateStore:
 
 
 def _if_admitted(line: SiteLine, path: Path) -> PrivateStore | None:
+    """Opens the store with the key in ``path``. Returns None if there is no key, or the hub does not know it."""
     if not os.path.exists(path):
         return None
     secret = read_key(path)
     with ExitStack() as stack:
         store = stack.enter_context(PrivateStore(HubStore(line.place, secret, line.run), line, secret))
         try:
-            Connection(store, BRIEF).repeat(store.keyring)
+            Connection(store, BRIEF).repeat(store.keyring)  # a first request, retried with backoff within short timeouts
         except Cancelled as error:
             if NO_SUCH_RUN in str(error):
                 return None
@@ -77,7 +88,10 @@ def _if_admitted(line: SiteLine, path: Path) -> PrivateStore | None:
 
 
 def _redeem(line: SiteLine, path: Path) -> None:
-    """Returns, or is refused by the hub, once the invitation has been used: by this site, or by another."""
+    """Claims the invitation, and waits for admission. The hub usually ends the wait by ``Cancelled``, with the text ``USED``.
+
+    Neither that nor a return proves success: another site may have claimed the invitation first.
+    """
     signer = Signer(line.secret, line.run)
     with HubStore(line.place, line.secret, line.run) as hub:
         connection, roster = Connection(hub, BRIEF), Roster(hub, line.run, line.owners_key)
@@ -118,7 +132,7 @@ def _ensure_key(path: Path) -> Secret:
             file.flush()
             os.fsync(file.fileno())
             os.link(file.name, path)
-        for folder in path.parents[:3]:
+        for folder in path.parents[:3]:  # keys/, .disttrain/ and the working directory: each may have a new entry
             sync_folder(folder)
     except OSError as error:
         raise UserError(f"this site cannot keep its key in {path.parent}: {error.strerror}; start in another folder") from None

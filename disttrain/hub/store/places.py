@@ -6,6 +6,9 @@ a bucket   ``s3://BUCKET[/PATH][,endpoint=URL][,region=REGION]``
 a folder   a path that begins with ``/``, ``./``, ``../`` or ``~``
 =========  ==========================================================
 
+Commands and join lines name a run's store by its place. ``text()`` returns the whole address, which :func:`parse_place` reads
+back. ``str()`` leaves out the options after the comma, and is for messages.
+
 No message here repeats the user's text, which may be a secret in the wrong position.
 """
 
@@ -70,7 +73,7 @@ def _is_ipv6(text: str) -> bool:
 
 @dataclass(frozen=True)
 class HubPlace:
-    """A hub. ``pin`` is the SHA-256 of its certificate. Without one, the system's authorities must vouch for the host."""
+    """A hub server. ``pin`` is the SHA-256 of its TLS certificate. Without a pin, a CA that the system trusts must sign it."""
 
     host: str
     port: int | None = None

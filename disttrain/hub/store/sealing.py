@@ -1,6 +1,7 @@
 """Authenticated encryption ("sealing") of objects, so that a store can neither read nor forge them.
 
-The store still sees names, sizes and times, and it can withhold objects.
+A *store* is the hub, S3 bucket or folder through which an elastic run exchanges. Each member of the run seals what it writes,
+with a key from the run's secret. The store still sees names, sizes and times, and it can withhold objects.
 
 A sealed object is a version byte, a nonce of 96 bits, and AES-256-GCM's ciphertext with its tag. The nonce is random, since
 one made from the name would repeat when two workers race for that name. The run and the name are associated data, so an
@@ -30,7 +31,10 @@ def check_size(name: str, size: int, limit: int = MAX_SEALED_BYTES) -> None:
 
 
 class SealedStore(Store):
-    """Encrypts what goes into ``inner``, and decrypts and verifies what comes out. ``place`` names the store in messages."""
+    """Encrypts what goes into ``inner``, and decrypts and verifies what comes out. ``place`` names the store in messages.
+
+    Any thread may call it, as it may call ``inner``. It needs no lock, because no call changes its own state.
+    """
 
     def __init__(self, inner: Store, secret: Secret, place: str = "the store") -> None:
         self.inner = inner

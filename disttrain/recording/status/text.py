@@ -1,4 +1,8 @@
-"""Formats a ``RunView`` as the terminal output of ``disttrain status``. The live page reuses some of the sentences."""
+"""Formats a ``RunView`` as the terminal output of ``disttrain status``. The live page reuses some of the sentences.
+
+A ``RunView`` is the state of an elastic run, as read from its store. The field ``says``, of the run and of each site (worker),
+has that state in words, such as "trains".
+"""
 
 from disttrain.hub.protocol.clock import Clock
 from disttrain.hub.protocol.connection import Timeouts
@@ -22,7 +26,7 @@ def remarks(view: RunView) -> list[str]:
     lines = []
     if view.coordinator is not None and not view.is_over:
         lines.append(f"A coordinator on {view.coordinator} closes the rounds.")
-    if view.stop_asked_on is not None:
+    if view.stop_asked_on is not None:  # the name of the host that has asked
         lines.append(f"A stop was asked for on {view.stop_asked_on}.")
     if view.seen_by is not None:
         lines.append(f"The run is private, so all losses here are those of site {view.seen_by} alone.")
@@ -30,6 +34,7 @@ def remarks(view: RunView) -> list[str]:
 
 
 def share_text(view: RunView, site: SiteView) -> str:
+    """Returns a site's participation: in how many of the recent exchanges its update has counted, as in "7 of 8, 1 late"."""
     return f"{site.counted} of {view.recent_exchanges}" + (f", {site.late} late" if site.late else "")
 
 
@@ -41,7 +46,10 @@ def validation_text(site: SiteView) -> str:
 
 
 def validated_text(view: RunView) -> str:
-    """Returns the step and the number of sites of the run's validation loss. A report may show the loss of another step."""
+    """Returns the step and the number of sites of the run's validation loss.
+
+    The step is named because the HTML page of ``disttrain report`` may show the loss of another step.
+    """
     is_partial = view.seen_by is None and view.validation_sites != len(view.sites)
     return f"at step {view.validation_step:,}" + f" by {view.validation_sites} of {len(view.sites)} sites" * is_partial
 

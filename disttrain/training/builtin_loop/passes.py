@@ -1,7 +1,8 @@
 """The forward and backward passes (micro-batches) of a worker's step, and the recovery when one runs out of memory.
 
-No pass has more samples than with equal shares: a larger share takes more passes. A pass that runs out of memory is repeated in
-smaller pieces, and all later passes are cut likewise. The gradient stays the same, up to rounding.
+The built-in loop runs them in each worker. A worker's *share* is its number of samples in a step. A fast worker that gets a
+larger share makes more passes, not larger ones, so it needs no more memory for activations. A pass that runs out of memory is
+repeated in smaller pieces, and all later passes are cut likewise. The gradient stays the same, up to rounding.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -117,7 +118,7 @@ class Backward:
         except (RuntimeError, MemoryError) as error:
             if not (self._may_repeat and self._size.shrink(error, len(inputs), self._world.rank)):
                 raise
-        # Only here are the activations free, which the error's traceback has held.
+        # Retry outside the except block: inside it, the error's traceback still holds the failed pass's activations.
         marks = zip(self._parameters, before, gradient_marks(self._parameters), strict=True)
         missing = [parameter for parameter, old, new in marks if old == new]
         if len(missing) == len(self._parameters):
@@ -126,15 +127,15 @@ class Backward:
 
     def _backward(self, inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
         with self._world.traffic.during("compute", "forward"):
-            loss = self._loss(self._attached.model, inputs, targets) / divisor
+            loss = self._loss(self._attached.model, inputs, targets) / divisor  # `model` is wrapped in DDP, if DDP is used
         with self._world.traffic.during("compute", "backward"):
             self._scaled(loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def _pieces(self, inputs: Tensor, targets: Tensor, divisor: float) -> Iterator[tuple[Tensor, Tensor, float]]:
         pieces = list(zip(self._size.cut(inputs), self._size.cut(targets), strict=True))
-        for number, own in _divisors([self._weight(piece[1]) for piece in pieces]):
-            yield *pieces[number], divisor * own
+        for number, piece_divisor in _divisors([self._weight(piece[1]) for piece in pieces]):
+            yield *pieces[number], divisor * piece_divisor
 
     def _complete(self, missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
         """Computes the gradients of the ``missing`` parameters after a failed backward. Returns the pass's part of the loss."""
@@ -149,13 +150,14 @@ class Backward:
                 if not self._size.shrink(error, len(piece[0]), self._world.rank):
                     raise
                 pieces[:0] = self._pieces(*piece)
+        # Backward on the parameters themselves adds each sum to its .grad, and fires DDP's hook once for each parameter.
         torch.autograd.backward(list(sums), list(sums.values()))
         return total
 
     def _add_to_sums(
         self, sums: dict[Tensor, Tensor], missing: Sequence[Tensor], inputs: Tensor, targets: Tensor, divisor: float
     ) -> Tensor:
-        loss = self._loss(self._attached.module, inputs, targets) / divisor
+        loss = self._loss(self._attached.module, inputs, targets) / divisor  # `module` is bare, so DDP sees no new forward
         gradients = torch.autograd.grad(self._scaled(loss), missing, allow_unused=True) if missing else ()
         for parameter, gradient in zip(missing, gradients, strict=True):
             if gradient is not None:

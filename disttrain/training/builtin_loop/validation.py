@@ -1,6 +1,8 @@
 """Validates the model that the strategy would export now, for the built-in loop.
 
-Workers exchange their results as a *row* ``[1, k]``: the weighted sum of each metric, followed by the weight.
+Every worker runs this; in an elastic run, workers are also called *sites*. If all hold the same model and data, each measures its
+*share* of every batch. Otherwise each measures whole batches. Workers exchange their results as a *row* ``[1, k]``: the weighted
+sum of each metric, followed by the weight.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,19 +25,24 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
     A worker's samples are weighted by their number of tokens, or of whatever the loss is the mean over. If a site is lost with
     its share, the others measure all samples themselves.
     """
+    # Under FSDP, only a worker's rank 0 knows the present workers, and once() broadcasts its answer.
     whole, members = _batches(session, len(dataset)), session.world.once(lambda world: world.members)
     own = _own_shares(session, whole, members)
     measured, row = _measure(session, dataset, objective, own or whole)
     if session.config.training.own_data:
+        # Each site has validation data of its own, and its loss is also reported separately.
         totals = sum_over_sites(session, row, measured["loss"], sum(map(len, whole)))
         session.scores = _metrics(measured, _sum_of(session.site_validation_sums)) if totals.isfinite().all() else {}
     elif _validates_alone(session):
+        # An elastic run whose workers do not wait for each other: this worker has measured all samples.
         totals = row[0]
     elif session.world.elastic and session.strategy.lockstep:
+        # An elastic run whose workers are at most a round apart (lockstep). Unlike a mean, a gather shows if one has dropped out.
         rows = session.world.gather(row)[0]
         lacks_a_share = own is not None and len(rows) != len(members)
         totals = _measure(session, dataset, objective, whole)[1][0] if lacks_a_share else rank_ordered_mean(rows)
     else:
+        # Fixed workers in lockstep all-reduce their rows. Without lockstep, as in asynchronous gossip, each keeps its own.
         totals = session.strategy.agree(row)[0]
     metrics = _metrics(measured, totals)
     if not session.config.training.own_data:
@@ -57,7 +64,7 @@ def _measure(session: Session, dataset: Dataset, objective: Objective, batches: 
     training, shares = session.config.training, session.attached.balancer.table.usual(session.step)
     size = min(-(-len(batches[0]) // training.gradient_accumulation), session.pass_size.most or training.batch_size)
     if not shares.is_even or training.own_data:
-        size = min(size, shares.slot // training.gradient_accumulation)
+        size = min(size, shares.slot // training.gradient_accumulation)  # `slot` is a worker's samples if all shares are equal
     weights = []
 
     def read(indices: Tensor) -> tuple[Tensor, Tensor]:
@@ -72,9 +79,10 @@ def _measure(session: Session, dataset: Dataset, objective: Objective, batches: 
 
 
 def _validates_alone(session: Session) -> bool:
-    """Returns whether workers validate independently, as they do while rounds may be late.
+    """Returns whether workers validate independently, without an exchange.
 
-    Such workers do not wait for each other before the end, and may have the anchors of different rounds.
+    ``attached.ticks`` exists in an elastic run whose workers train on while a round's mean is overdue. They do not wait for each
+    other before the end. So their copies of the common model may be of different rounds.
     """
     return session.attached.ticks is not None and not session.completed
 
@@ -92,14 +100,18 @@ def _batches(session: Session, num_samples: int) -> list[Tensor]:
 def _own_shares(session: Session, batches: list[Tensor], members: Sequence[int]) -> list[Tensor] | None:
     """Returns this worker's share of every batch, divided as in training; None if it must validate on whole batches.
 
-    Workers can divide the batches only if all hold the same model and the same data.
+    Workers can divide the batches only if all have the same data and export the same model. That holds if their weights are
+    always equal (``replicated``), or if they export a common copy (``one_result``).
     """
+    # usual() gives each worker's samples in a training step that nobody skips.
     batch_size, shares = len(batches[0]), session.attached.balancer.table.usual(session.step)
     divides = batch_size % len(members) == 0 if shares.is_even else batch_size >= len(members)
     are_alike = (session.strategy.replicated or session.strategy.one_result) and not session.config.training.own_data
     if _validates_alone(session) or not (divides and are_alike):
         return None
-    sizes = divide(batch_size, [1 / shares.of(member) for member in members])
+    sizes = divide(
+        batch_size, [1 / shares.of(member) for member in members]
+    )  # takes costs per sample: a large share is a low cost
     return [indices.split(sizes)[members.index(session.world.rank)] for indices in batches]
 
 
@@ -111,7 +123,7 @@ def sum_over_sites(session: Session, row: Tensor, loss: float, samples: int) -> 
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
-    row = row / session.num_sharing_data
+    row = row / session.num_sharing_data  # workers that hold the same data count once together
     own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64, device="cpu")], dim=1)
     everybody = world.gather(own)[0] if session.strategy.lockstep else own
     for site, its_loss, its_samples in everybody[:, -3:].tolist():

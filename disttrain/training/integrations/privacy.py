@@ -2,6 +2,9 @@
 
 Opacus samples, clips and adds the noise. Deltas, compression and error feedback only process its result, and so cost no ε. This
 module keeps the budget, makes the random numbers secret, and refuses what would send anything else about the site's data.
+
+A *site* is one participant's training process. It must be in a *private run*, in which sites see only means of each other's
+updates. That is access control, and by itself no differential privacy.
 """
 
 import math
@@ -58,7 +61,7 @@ class Privacy:
         self._budget = Budget(Path(file).expanduser().resolve(), epsilon, delta)
         self._optimizer: Any = None
         self._parts = BatchParts()
-        self._lacks_a_part = False
+        self._discards_batch = False  # whether a part of the present batch was skipped or has failed, so that all are dropped
         self._may_step = False
 
     @property
@@ -86,7 +89,9 @@ class Privacy:
 
     def begin(self, steps_left: int) -> None:
         """Reseeds torch secretly, and logs the budget. Call it after the site has joined the run, which sets known seeds."""
-        torch.manual_seed(secrets.randbits(63))  # with known dropout masks, one more sample would shift those of all others
+        # Dropout masks must be secret too. With a known seed, one more sample shifts the masks of the others, and so changes
+        # their gradients. The sum could then change by more than the clipping norm, which is the bound that ε relies on.
+        torch.manual_seed(secrets.randbits(63))
         make_secret(torch.default_generator)
         logger.info(f"privacy budget: {self}")
         allowed = bisect(range(1, steps_left + 1), False, key=lambda steps: not self._budget.allows(self._mechanism, steps))
@@ -111,6 +116,9 @@ class Privacy:
     def _pre_step(self, clip_and_add_noise: Callable[[], bool], closure: object = None) -> bool:
         """Replaces Opacus's ``pre_step``. Returns whether the inner optimizer steps, which it does not in the middle of a batch.
 
+        Opacus's ``BatchMemoryManager`` may divide a batch into *parts*, each with its own ``optimizer.step()``. ``part`` is
+        "last" for the final one, "earlier" for the others, and None without a new part, as when batches are not divided.
+
         A batch is one step, whether it is trained or skipped. If one part is left out, all are: which rows are in a part depends
         on the other rows, so one more row could change the sum of the remaining parts by far more than the clipping norm.
         """
@@ -118,16 +126,16 @@ class Privacy:
         is_skipped = all(getattr(parameter, "grad_sample", None) is None for parameter in optimizer.params)
         if part is None and self._parts.is_in_a_batch and not is_skipped:
             raise UserError(f"{ONE_BATCH}, and a divided one is not complete: take its other parts before any other batch")
-        self._lacks_a_part |= is_skipped and part is not None
-        if self._lacks_a_part:
+        self._discards_batch |= is_skipped and part is not None
+        if self._discards_batch:
             optimizer._is_last_step_skipped = False  # or zero_grad() would keep the sum of the earlier parts
-        if is_skipped or self._lacks_a_part:
+        if is_skipped or self._discards_batch:
             optimizer.zero_grad(set_to_none=True)
         else:
-            self._lacks_a_part = True  # in case the loop catches an error, and goes on
+            self._discards_batch = True  # in case the loop catches an error, and goes on
             self._train(clip_and_add_noise, is_last=part != "earlier")
-            self._lacks_a_part = False
-        self._lacks_a_part &= self._parts.is_in_a_batch
+            self._discards_batch = False
+        self._discards_batch &= self._parts.is_in_a_batch
         self._may_step = part != "earlier"
         return self._may_step
 
@@ -153,7 +161,8 @@ class Privacy:
         if optimizer.accumulated_iterations > 1:
             raise UserError(f"{ONE_BATCH}: divide a large one by Opacus's BatchMemoryManager")
         for parameter, gradients in zip(optimizer.params, optimizer.grad_samples, strict=True):
-            gradients.data = gradients.to(parameter.dtype).nan_to_num_(0.0, 0.0, 0.0)  # the tensor keeps Opacus's marks
+            # Setting .data keeps the tensor's `_processed` flag, by which Opacus refuses to use a gradient twice.
+            gradients.data = gradients.to(parameter.dtype).nan_to_num_(0.0, 0.0, 0.0)
 
     def _refuse_other_steps(self, *_: Any) -> None:
         if not self._may_step:
@@ -216,6 +225,7 @@ def _problems_of_the_run(request: Request) -> Iterator[str]:
         yield "a GradScaler skips steps by the gradients before their noise: compute in bfloat16 or float32"
     if request.strategy.name == "auto":
         yield "auto sends the times of steps, which depend on their samples: take thin_link on all sites"
+    # Other runs send the module's buffers, such as running statistics, which come from the data and get no noise.
     if request.line is None or not JoinLine.parse(request.line).is_private:
         yield "only a private run keeps buffers at the site: join=LINE needs an invitation to one (`disttrain new-run --private`)"
 

@@ -1,7 +1,8 @@
 """The file that each worker adds to a Trainer's checkpoint, and the workers' agreement on what to resume from.
 
-A Trainer saves one model and one optimizer. Each worker writes the rest on its own disk, so a checkpoint costs the link nothing.
-Paths may be URLs that fsspec knows, as Lightning's may.
+The Trainer of transformers or Lightning saves only worker 0's model and optimizer. But each worker has the strategy's state, and
+its own weights and optimizer state if those differ between workers. Our hooks write that on each worker's own disk, so a
+checkpoint costs the link nothing. Paths may be URLs that fsspec knows, as Lightning's may.
 """
 
 from dataclasses import dataclass, field
@@ -14,7 +15,8 @@ from disttrain.core.errors import UserError
 from disttrain.worlds.world import World
 
 ACCOUNTS = "accounts"
-"""The key of a file's step, bytes and seconds. The other keys are ``Attachment.state_dict()``'s, and absent after the merge."""
+"""The key of a file's step, bytes and seconds. The other keys are ``Attachment.state_dict()``'s. They are absent once training
+has ended, and the workers' models have been merged into one."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,7 @@ class Saved:
     missing: str = ""
     """The reason why the worker cannot go on exactly as it was."""
     damage: str = ""
+    """The error text if the file exists but cannot be read. A missing file only loses the state; a damaged one stops the run."""
 
 
 def write(path: str, state: dict[str, Any], accounts: dict[str, Any]) -> None:
@@ -76,7 +79,7 @@ def agree(saved: Saved, step: int, world: World) -> Saved:
         if each["damage"]:
             raise UserError(f"on worker {rank}, {each['damage']}: resume from an earlier checkpoint, or delete this file to go "
                             "on from the checkpoint's model")  # fmt: skip
-    reasons = [_other_worker(each["worker"], rank, world.size) for rank, each in enumerate(everybody)]
+    reasons = [_mismatch_reason(each["worker"], rank, world.size) for rank, each in enumerate(everybody)]
     reasons += [each["missing"] for each in everybody]
     if len({each["worker"] is None for each in everybody}) > 1:
         reasons.append("only some workers have a state in the checkpoint")
@@ -84,7 +87,8 @@ def agree(saved: Saved, step: int, world: World) -> Saved:
     return Saved(accounts=saved.accounts, missing=reason) if reason else saved
 
 
-def _other_worker(saved_by: list[int] | None, rank: int, size: int) -> str:
+def _mismatch_reason(saved_by: list[int] | None, rank: int, size: int) -> str:
+    """Returns why a file that was ``saved_by`` a ``[rank, size]`` does not fit this worker, or "" if it does."""
     if saved_by is None or saved_by == [rank, size]:
         return ""
     if saved_by[1] != size:
