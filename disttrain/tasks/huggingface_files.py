@@ -122,7 +122,7 @@ def _local_folder(source: str) -> Path:
 
 def _client(source: str) -> Any:
     """Imports ``huggingface_hub``. If that is not installed, the error goes on from ``what`` with "needs the packages ..."."""
-    what = f"{source} is no folder here, and a name on Hugging Face"
+    what = f"{source} is not a local folder, and fetching it from Hugging Face"
     import_extra("huggingface_hub.constants", what)
     import_extra("huggingface_hub.errors", what)
     return import_extra("huggingface_hub", what)

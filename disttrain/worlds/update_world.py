@@ -35,7 +35,7 @@ class _Updates(WorldWrapper):
         self.describe, self.note = describe, note
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise UserError(f"{ONLY_MEANS}: call nothing but mean(), or remove that line")
+        raise UserError(f"{ONLY_MEANS}: call nothing but mean(), or remove runs_anywhere")
 
     gather = transpose = broadcast = exchange = exchange_with = exchange_by_rows = _refuse
 
@@ -52,7 +52,7 @@ class UpdateWorld(_Updates):
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         if ranks is not None:
-            raise UserError(f"{ONLY_MEANS}, over all workers: give lane() no ranks, or remove that line")
+            raise UserError(f"{ONLY_MEANS}, over all workers: give lane() no ranks, or remove runs_anywhere")
         return _UpdateLane(self.inner.lane(name, None, in_step), self.describe, self.note)
 
 

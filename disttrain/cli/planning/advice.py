@@ -33,7 +33,7 @@ def bucket_advice(strategy: StrategyConfig, situation: ForecastInputs) -> str:
         return ""
     own = daily_use(strategy, situation) if _can_be_planned(strategy) else None
     how, use = daily_use_of_auto(situation) if own is None else (strategy.name, own)
-    return f"if the run goes through one, with {how}: {use}"
+    return f"if the run uses a bucket, with {how}: {use}"
 
 
 def _can_be_planned(strategy: StrategyConfig) -> bool:

@@ -31,7 +31,8 @@ from disttrain.hub.store.signing import Signer
 
 UNKNOWN = (
     "the hub at {} does not know this site. If it has lost the run, start this site again when the owner has continued it; if "
-    "the run is on another hub now, give your line the ending of the owner's, from the @ on. Otherwise ask for a new invitation"
+    "the run is on another hub now, replace what follows the @ in your invitation with what follows it in the owner's join line. "
+    "Otherwise ask for a new invitation"
 )
 TOO_LATE = "the run has ended before this site could join it: ask its owner for the result"
 
@@ -66,7 +67,7 @@ def open_as_site(line: SiteLine, redeems: bool = True) -> PrivateStore:
         raise UserError(f"the run knows no key in {path}: run this command in the folder in which the site has joined")
     raise UserError(
         f"{USED}, and its key is not in {path}. Start in the folder in which this site first joined, or move that file here. "
-        "If the key is lost, or somebody else has used the line, ask the owner to revoke the site and invite it again"
+        "If the key is lost, or somebody else has used the invitation, ask the owner to revoke the site and invite it again"
     )
 
 

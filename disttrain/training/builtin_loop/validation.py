@@ -42,7 +42,7 @@ def validate(session: Session, dataset: Dataset, objective: Objective) -> dict[s
         lacks_a_share = own is not None and len(rows) != len(members)
         totals = _measure(session, dataset, objective, whole)[1][0] if lacks_a_share else rank_ordered_mean(rows)
     else:
-        # Fixed workers in lockstep all-reduce their rows. Without lockstep, as in asynchronous gossip, each keeps its own.
+        # Fixed workers in lockstep all-reduce their rows. Under a strategy without lockstep, each keeps its own.
         totals = session.strategy.agree(row)[0]
     metrics = _metrics(measured, totals)
     if not session.config.training.own_data:

@@ -97,7 +97,8 @@ class Privacy:
         allowed = bisect(range(1, steps_left + 1), False, key=lambda steps: not self._budget.allows(self._mechanism, steps))
         if allowed < steps_left:
             logger.warning(f"the privacy budget allows {allowed:,} of the run's remaining {steps_left:,} steps, and this site "
-                           'then leaves. To stay, take more noise, as PrivacyEngine(accountant="rdp") computes it')  # fmt: skip
+                           "then leaves. To stay to the end, raise noise_multiplier: make_private_with_epsilon() of "
+                           'PrivacyEngine(accountant="rdp") computes one that fits')  # fmt: skip
 
     def __str__(self) -> str:
         budget = self._budget
@@ -225,9 +226,9 @@ def _problems_of_the_run(request: Request) -> Iterator[str]:
         yield "a GradScaler skips steps by the gradients before their noise: compute in bfloat16 or float32"
     if request.strategy.name == "auto":
         yield "auto sends the times of steps, which depend on their samples: take thin_link on all sites"
-    # Other runs send the module's buffers, such as running statistics, which come from the data and get no noise.
     if request.line is None or not JoinLine.parse(request.line).is_private:
-        yield "only a private run keeps buffers at the site: join=LINE needs an invitation to one (`disttrain new-run --private`)"
+        yield ("only a private run keeps the module's buffers, which get no noise, from being sent: join=LINE needs an "
+               "invitation to such a run (`disttrain new-run --private`)")  # fmt: skip
 
 
 def _is_opacus(thing: object, *names: str) -> bool:
