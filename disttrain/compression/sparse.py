@@ -1,7 +1,9 @@
 """Sparsifiers: they keep the largest entries of a vector, the largest of each block, or randomly drawn ones.
 
-The kept entries are a vector themselves, which another compressor encodes. A payload is that compressor's payload, which begins
-with the header, followed by the entries' *places*, that is, their indices.
+The kept entries are a vector themselves, which another compressor encodes. A payload is that compressor's payload, followed by
+the entries' *places*, that is, their indices. Its first byte, the *header*, says whether the whole vector was finite.
+
+``keys`` are random seeds, one for each vector. `base.py` defines the error bounds: ``Contraction`` with δ, ``Variance`` with ω.
 
 **Places** are sent in ascending order, by the code of Elias ("Efficient Storage and Retrieval by Content and Address of Static
 Files", Journal of the ACM 1974) and Fano. The low bits of a place, which are nearly random, are sent as they are. The high bits
@@ -103,7 +105,7 @@ class Sparsifier(Compressor):
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
         kept, places = self.keep(x, keys)  # magnitudes rank NaN first, so entries that are not finite are always kept
-        # Other draws than those that chose the places: else entries chosen by a large number would be rounded by it, too.
+        # Selection and random rounding must be independent, so the values get keys of their own.
         values_keys = None if keys is None else random.key(0, random.Stream.COMPRESSION, keys)
         return torch.cat([self.coder.encode(kept, values_keys), places], dim=-1)
 
@@ -163,7 +165,7 @@ class BlockTopK(Sparsifier):
 
     name: Literal["block_top_k"] = "block_top_k"
     block: int = Field(100, ge=1)
-    """Entries in a block, each of which keeps a whole number of entries."""
+    """The number of entries in a block. Each block keeps a whole number of them."""
 
     def check_settings(self) -> None:
         if self.ratio * self.block < 0.5:
@@ -205,7 +207,7 @@ class RandK(Sparsifier):
     name: Literal["rand_k"] = "rand_k"
     values: Values = "fp32"
     unbiased: bool = False
-    """Multiply them by 1 / ratio: unbiased, but far from the vector, so not for error feedback."""
+    """Multiply the kept entries by 1 / ratio: unbiased, but far from the vector, so not for error feedback."""
     is_random: ClassVar[bool] = True  # type: ignore[misc]
 
     def check_settings(self) -> None:
@@ -216,7 +218,7 @@ class RandK(Sparsifier):
         return KEY_BYTES
 
     def keep(self, x: Tensor, keys: Tensor | None) -> tuple[Tensor, Tensor]:
-        keys = needed(keys, self)
+        keys = needed(keys, self)  # raises if there are none
         kept = x.gather(-1, self._draw(keys, x.shape[-1]))
         bad = ~all_finite(x)[..., None]  # a draw may miss an entry that is not finite; the header must not
         if self.unbiased:  # in float16 the product might overflow, and be rounded
@@ -288,5 +290,5 @@ def decode_places(coded: Tensor, k: int, d: int) -> Tensor:
     number = torch.where(highs > 0, highs.cumsum(-1) - 1, k)  # of the entry whose bit this is; k: of none
     bits = torch.arange(sizes[1], device=coded.device).expand_as(number)
     places = number.new_empty(*number.shape[:-1], k + 1).scatter_(-1, number, bits)[..., :k]
-    places = places - torch.arange(k, device=coded.device) << low
+    places = (places - torch.arange(k, device=coded.device)) << low
     return places.add_((lows.unflatten(-1, (k, low)).long() << torch.arange(low, device=coded.device)).sum(-1))

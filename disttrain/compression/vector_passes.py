@@ -1,8 +1,8 @@
-"""Fast passes over long vectors, at about memory bandwidth. Each equals the torch expression in its docstring, bitwise.
+"""Elementwise operations on long vectors, at about memory bandwidth. A docstring's torch expression gives the same bits.
 
 Three things make torch slow here on a CPU. Its comparisons and masked writes handle one entry at a time, where numpy's are seven
 times as fast. An operation on mixed dtypes first converts whole operands. And the system maps a large new tensor in small pages,
-which takes as long as five copies. On other devices, these functions are the plain expressions.
+which takes as long as five copies. On other devices, torch is used unless a docstring says otherwise.
 """
 
 from collections.abc import Callable, Iterator
@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 PIECES = {"cpu": 2**19}
-"""The entries of all rows in a *piece*, the chunk that is processed at a time. On a CPU that is two megabytes in float32."""
+"""The number of entries, over all rows, in a *piece*: the chunk that is processed at a time. That is 2 MB in float32."""
 OTHER_PIECES = 2**25
-"""The entries in a piece on other devices, where only the temporaries' size matters."""
+"""The number of entries in a piece on other devices, where only the temporaries' size matters."""
 LARGE_BYTES = 4 << 20
 """From this size on, numpy asks Linux for huge pages."""
 ALIGNMENT_BYTES = 64
@@ -25,12 +25,15 @@ ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int6
 
 
 def piece_entries(x: Tensor) -> int:
-    """Returns the entries of a piece on the device of ``x``."""
+    """Returns the number of entries in a piece on the device of ``x``."""
     return PIECES.get(x.device.type, OTHER_PIECES)
 
 
 def pieces(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
-    """Cuts ``d`` entries for each row of ``x [..., any]`` between blocks, and between whole bytes of packed integers."""
+    """Yields the slices that cut ``d`` entries into pieces, for as many rows as ``x [..., any]`` has.
+
+    Slices begin at multiples of ``8 * block``, so that they split neither a block nor a byte of packed integers.
+    """
     unit, entries = 8 * block, piece_entries(x) // max(1, prod(x.shape[:-1]))
     step = max(1, entries // unit) * unit
     for start in range(0, max(1, d), step):  # a vector without entries has one empty piece

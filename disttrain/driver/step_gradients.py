@@ -1,4 +1,7 @@
-"""Averages gradients inside ``optimizer.step()``, where no DDP hook does so during backward: through a hub, or under FSDP."""
+"""Averages gradients inside ``optimizer.step()``, where no DDP hook does so during backward: through a hub, or under FSDP.
+
+Under FSDP, ``world.site`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,10 +17,11 @@ from disttrain.strategies.local_updates.fragments import fragments_of
 OWN_GRADIENT = (
     "gradients are exchanged in optimizer.step(), so what the loop does before, such as clipping, sees this worker's own gradient"
 )
+"""A note that the integrations log at the start of a run."""
 
 
 class StepGradients:
-    """Lets a strategy reduce all gradients of a whole model at once. ``parameters`` are the trained ones, by their names."""
+    """Lets a strategy reduce all gradients at once, not bucket by bucket. ``parameters`` are the trained ones, by their names."""
 
     def __init__(self, strategy: Strategy, parameters: Mapping[str, Tensor]) -> None:
         self._strategy, self._parameters = strategy, parameters
@@ -36,13 +40,14 @@ class StepGradients:
             self._read(vector)
         elif strategy.work is not None:
             strategy.work = torch.zeros_like(strategy.work)
-        if strategy.context.gradient_weights is not None:
+        if strategy.context.gradient_weights is not None:  # [1]: this worker's weight in the mean
             vector.mul_(float(strategy.context.gradient_weights))
         self._reduce_(vector)
         self._write(vector)
         if strategy.context.find_unused_parameters:
             self._drop_zeros()
         part = strategy.world.part
+        # `length` is the norm of a fragment over all processes, so the model is taken as one fragment.
         [everything] = part.of(fragments_of(part.whole(strategy.layout), 1, 1))
         return part.length(everything, vector.to(torch.promote_types(vector.dtype, torch.float32)))[0, 0]
 
@@ -61,7 +66,7 @@ class StepGradients:
             self._parameters[name].grad = mean.to(self._parameters[name])
 
     def _drop_zeros(self) -> None:
-        """Sets ``grad=None`` in the parameters that no worker has used, as DDP does."""
+        """Sets ``grad=None`` in unused parameters. Unlike in DDP, these are all whose mean gradient is zero."""
         parameters: list[Any] = list(self._parameters.values())
         are_used = torch.stack([shard_of(each.grad).any().cpu() for each in parameters]).int()
         for parameter, is_used in zip(parameters, self._strategy.world.site.max(are_used).tolist(), strict=True):

@@ -1,5 +1,7 @@
 """Runs federated rounds without a server, by driving one :class:`~disttrain.federated.member.Member` for each client.
 
+A *member* is a client that also does the server's work when its turn comes: it samples a cohort, and averages the results.
+
 :class:`SimulatedMembers` is a discrete-event simulation in virtual time, on one thread. :class:`MemberProcesses` gives each
 member a process, in which a :class:`MemberProcess` exchanges messages over loopback TCP.
 """
@@ -42,7 +44,7 @@ Event = Callable[[Member, float], Iterator[MemberMessage]]
 
 
 def train(engine: BlockEngine, plan: Plan, x: Tensor, members: list[int]) -> list[BlockResult | None]:
-    """Takes local steps from ``x [d]`` for each of the ``members``, each in a block of its own."""
+    """Takes local steps from ``x [d]`` for each of the ``members``, one by one: a block is a batch of clients."""
     return list(engine.run([Block(torch.tensor([member]), {"x": x}, {}, plan) for member in members]))
 
 
@@ -56,13 +58,16 @@ class SimulatedMembers(Federation):
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self._initial, self._now, self._done, self._sent = self.x, 0.0, list[BlockResult](), Counter[Kind]()
+        # The message with the model of the newest round that has begun.
         self._begun = MemberMessage(OBSERVER, Kind.MODEL, OBSERVER, 0, torch.empty(0), self.x)
+        # An event is (time, serial number, member, call). The serial numbers break ties, and are also the keys of training jobs.
         self.members, self._events, self._numbers = dict[int, Member](), list[tuple[float, int, int, Event]](), count()
         self._jobs, self._results = dict[int, MemberMessage](), dict[int, BlockResult | None]()
         self._seconds = self.config.latency.draw(torch.arange(len(self.sizes)), self.config.local_steps, self.plan(0).seed)
 
     def step(self) -> Counts:
         before, seconds = self.x, self.wait_for_round()
+        # The base class reads the run's model from `server`.
         self.server, (spent, self.loss) = {"x": self._begun.x}, cost_of(self._done)
         counts = replace(
             spent,
@@ -87,6 +92,7 @@ class SimulatedMembers(Federation):
     def member(self, number: int, is_new: bool = False) -> Member:
         """Returns a member that begins the run, or, if ``is_new``, a newcomer that has only the initial model."""
         round, x = (0, self._initial) if is_new else (self.round, self.x)
+        # A client without samples counts as last seen long ago, so nobody samples it.
         last_seen, config = torch.where(self.sizes > 0, round - 1, -(2**30)).int(), self.config
         assert config.decentralized is not None
         return Member(number, config.decentralized, config.cohort_size, self.plan(0).seed, last_seen, x, self._now, is_new)
@@ -109,7 +115,7 @@ class SimulatedMembers(Federation):
             raise UserError(f"federated.participation: nobody is there in round {self.round}")
         self.members = {number: before.get(number) or self.member(number, is_new=has_begun) for number in present}
         for number in self.members.keys() - before.keys():
-            self._at(self.members[number].due, number, Member.tick)
+            self._at(self.members[number].due, number, Member.tick)  # the new member's first timeout
 
     def _at(self, time: float, number: int, event: Event) -> None:
         heappush(self._events, (time, next(self._numbers), number, event))
@@ -141,6 +147,8 @@ class SimulatedMembers(Federation):
 class MemberProcesses(SimulatedMembers):
     """Runs each member in a process of this host. The parent process observes them, and takes no part in the rounds.
 
+    This class inherits the simulation's counting, and replaces its events by real messages.
+
     Each member copies its messages and results into a pipe. In the parent, one daemon thread for each pipe puts them into a
     queue, followed by None when the pipe closes. The run's thread takes them from that queue, and alone changes the counts.
     """
@@ -168,12 +176,12 @@ class MemberProcesses(SimulatedMembers):
         ports = [listener.getsockname()[1] for listener in listeners]
         plans = [self.plan(number) for number in range(self.config.rounds + 1)]
         for number, listener in enumerate(listeners):
-            pipe, parent = context.Pipe(duplex=False)
+            pipe, child_end = context.Pipe(duplex=False)
             # Pickled here, because multiprocessing would put the tensors into shared memory.
             job = pickle.dumps(MemberProcess(self.member(number), self.engine, plans, ports, secret))
-            self.processes += (context.Process(target=run_member, args=(job, listener, parent), daemon=True),)
+            self.processes += (context.Process(target=run_member, args=(job, listener, child_end), daemon=True),)
             self.processes[-1].start()
-            parent.close()
+            child_end.close()
             Thread(target=self._read_pipe, args=(pipe,), daemon=True).start()
 
     def _read_pipe(self, pipe: Any) -> None:
@@ -184,7 +192,7 @@ class MemberProcesses(SimulatedMembers):
 
 
 def run_member(job: bytes, listener: socket.socket, parent: Any) -> None:
-    """The entry point of a member's process. ``job`` is a pickled :class:`MemberProcess`, and ``parent`` the pipe."""
+    """The entry point of a member's process. ``job`` is a pickled :class:`MemberProcess`, and ``parent`` a pipe to the parent."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
     stop_with_parent(signal.SIGKILL)
     start_cpu(1, 1)
@@ -222,7 +230,7 @@ class MemberProcess:
     async def _train(self, job: MemberMessage) -> None:
         plan = self.plans[min(job.round, len(self.plans) - 1)]
         result = (await asyncio.to_thread(train, self.engine, plan, job.x, [job.to]))[0]
-        assert result is not None, "only Ray loses blocks"
+        assert result is not None, "only Ray loses blocks"  # of all engines, only Ray's returns None
         self._parent.send_bytes(pickle.dumps(result))
         self._dispatch(self.member.trained(time.monotonic(), job, result.sums["delta"]))
 
@@ -249,7 +257,7 @@ class MemberProcess:
     async def _read(self, reader: asyncio.StreamReader) -> MemberMessage:
         signature, header = await reader.readexactly(32), await reader.readexactly(HEADER.size)
         kind, sender, round, weight = HEADER.unpack(header)
-        members, d = len(self.member.last_seen), len(self.member.x) * (kind >= Kind.MODEL)
+        members, d = len(self.member.last_seen), len(self.member.x) * (kind >= Kind.MODEL)  # pings carry no model
         body = await reader.readexactly(4 * (members + d))
         if not hmac.compare_digest(signature, hmac.digest(self.secret, header + body, "sha256")):
             raise ValueError("a message of another run, or of another size")

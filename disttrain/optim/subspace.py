@@ -10,7 +10,7 @@ from disttrain.core.products import product
 from disttrain.core.random import uniform
 
 ROUNDS = 4
-"""Iterations for a first basis: 0.1 s for 768 × 3072 on one core. A more exact basis does not lower the loss."""
+"""Subspace iterations for a first basis: 0.1 s for 768 × 3072 on one core. A more exact basis does not lower the loss."""
 SHIFT = 1e-13
 """The shift of Cholesky QR: r times this is added to the diagonal of an r × r Gram matrix, to exceed its rounding errors."""
 FAST_FLOAT64 = {(6, 0), (7, 0), (8, 0), (9, 0), (10, 0)}
@@ -34,8 +34,9 @@ def initial_basis(g: Tensor, rank: int) -> Tensor:
 def orthonormalise(p: Tensor) -> Tensor:
     """Returns an orthonormal basis of the span of the columns of ``p [..., n, r]``, r ≤ n, in the same shape.
 
-    It is the Q of a QR decomposition, up to the columns' signs. Householder QR is faster on a CPU. On a GPU it handles the
-    matrices one by one, but needs no float64. So a GPU takes it only for many columns, and only if its float64 is slow.
+    The result is the Q of a QR decomposition, up to the columns' signs. A CPU uses Householder QR, which is faster there. On a
+    GPU, Householder QR handles the matrices one by one, but needs no float64. So a GPU uses Cholesky QR, unless there are many
+    columns and its float64 is slow.
     """
     if p.is_cuda and (p.shape[-1] <= THIN or torch.cuda.get_device_capability(p.device) in FAST_FLOAT64):
         return cholesky_qr2(p)
@@ -56,11 +57,14 @@ def cholesky_qr2(p: Tensor) -> Tensor:
     missing = torch.eye(p.shape[-1], dtype=q.dtype, device=q.device) - q.mT @ q
     noise = uniform(torch.arange(p.shape[-1], device=q.device), p.shape[-2]).mT.to(q.dtype).sub_(0.5)
     noise = (noise - q @ (q.mT @ noise)) * (12 / p.shape[-2]) ** 0.5  # columns about as long as those of q
-    return _cholesky_qr(q + noise @ (missing @ missing)).to(p.dtype)  # squared, rounding errors vanish
+    return _cholesky_qr(q + noise @ (missing @ missing)).to(p.dtype)  # squaring `missing` makes its rounding errors vanish
 
 
 def _unit_columns(p: Tensor) -> Tensor:
-    """Scales nonzero columns to length 1, in two steps. An idle matrix's columns decay until their squares would underflow."""
+    """Scales nonzero columns to length 1, in two steps.
+
+    If a parameter gets only zero gradients, these columns decay until their squares would underflow.
+    """
     tiny = torch.finfo(p.dtype).tiny
     p = p / p.abs().amax(-2, keepdim=True).clamp_(min=tiny)
     return p.div_(torch.linalg.vector_norm(p, dim=-2, keepdim=True).clamp_(min=tiny))

@@ -1,6 +1,8 @@
 """Writes ``trace.json``: each worker's activity over time, for https://ui.perfetto.dev or chrome://tracing. Both work offline.
 
 The format is Chrome's "Trace Event Format": a process for each rank, a thread for each row, and complete events in microseconds.
+In this file, a *row* is a track in the viewer, and a *span* is one bar on it.
+
 Every worker writes its part to a file of its own. The worker that writes the run folder joins the parts at the end.
 """
 
@@ -15,7 +17,7 @@ from disttrain.recording.run_folder import RunFolder, write_atomically
 from disttrain.worlds.trace import Span, Trace
 
 ROWS = ("step", "compute", "optimizer", "strategy", "exposed communication")
-"""The first rows, from the top. All other rows follow by name, lanes first."""
+"""The first rows, from the top. All other rows follow in alphabetical order."""
 TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.05
 OVERLAP_TOLERANCE_SECONDS = 1e-4
@@ -25,7 +27,8 @@ OVERLAP_TOLERANCE_SECONDS = 1e-4
 def write_part(directory: Path, rank: int, trace: Trace) -> None:
     """Writes a worker's spans for :func:`join_parts`, in microseconds of the worker's clock.
 
-    Microseconds since 1970 would be too large for a float to tell spans apart.
+    Microseconds since 1970 would be too large for a float to tell spans apart. ``epoch`` is the time at which that clock was 0,
+    and ``dropped`` counts the spans beyond the trace's limit.
     """
     rows = [(row, [(name, 1e6 * start, 1e6 * (end - start)) for _, name, start, end in spans]) for row, spans in _rows(trace)]
     directory.mkdir(exist_ok=True)

@@ -4,7 +4,7 @@
     across   [0, 2, 4] [1, 3, 5]      slow links between groups; workers at the same place in their groups are peers
 
 Data that is equal inside a group crosses the slow links once: the member at place j sends part j, over its own connections.
-Compressed data is small, so the group's leader, its first member, sends all of it.
+Compressed data is small, so the group's first member sends all of it. In this file, *leader* means that member.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,12 +32,12 @@ class Groups:
     """
 
     vectors = 1
-    """The number of different vectors that the members of a group have: 1, unless they shard the model."""
+    """The number of different vectors that the members of a group have. It is ``size`` in `driver/sharded/in_groups.py`."""
 
     def __init__(self, world: World, size: int) -> None:
         check_division(world.size, size)
-        self.size, self.number = size, world.size // size
-        self.steps = self._inside(world, "steps", in_step=True)
+        self.size, self.number = size, world.size // size  # workers in a group, and groups
+        self.steps = self._inside(world, "steps", in_step=True)  # every step waits for these lanes
         self._rounds = self._inside(world, "rounds")
         self._places = world.positions % size
         self._across = [world.lane(f"rounds across place {place}", range(place, world.size, size)) for place in range(size)]
@@ -45,7 +45,7 @@ class Groups:
 
     @property
     def own_steps(self) -> Lane:
-        """The ``steps`` lane that this process belongs to; the first one in a stacked world."""
+        """The ``steps`` lane that this process belongs to; in a simulation, the first one."""
         return next(lane for lane in self.steps if len(lane.rows))
 
     def _inside(self, world: World, name: str, in_step: bool = False) -> Sequence[Lane]:
@@ -55,8 +55,8 @@ class Groups:
     def mean(self, x: Tensor, average: Average | None = None) -> Tensor:
         """Averages vectors ``[L, d]`` that are equal inside each group over the groups; returns a new tensor ``[1, d]``."""
         own = self.mean_of_shards(self.own_part(x), average)
-        wholes = [lane.gather(own[lane.rows]) for lane in self._rounds]  # all alike, [0 or 1, size, part]
-        whole = next(each for each in wholes if len(each))
+        wholes = [lane.gather(own[lane.rows]) for lane in self._rounds]  # each [1, size, part], and all equal
+        whole = next(each for each in wholes if len(each))  # a lane without a member in this process returns no row
         return whole.reshape(1, -1)[:, : x.shape[1]].contiguous()
 
     def between(self) -> World:
@@ -100,6 +100,7 @@ class GroupsAsWorkers(World):
         self._leaders, self._inside = leaders, inside
         group_size = world.size // leaders.size
         self.size, self.rank = leaders.size, world.rank // group_size
+        # The groups of this process's workers, numbered in the whole run and in this world.
         self.ids, self.positions = world.ids // group_size, world.positions // group_size
         self.traffic, self.debug = world.traffic, world.debug
 
@@ -136,6 +137,7 @@ class GroupsAsWorkers(World):
 
 
 def needs_of_groups(size: int, inner: str = "ddp") -> Iterator[Need]:
+    """Yields the capabilities that groups need of a world. ``inner`` is ``strategy.inner``, and only changes the advice."""
     if size > 1:
         instead = ", and training.sharding=fsdp in place of inner" * (inner == "fsdp")
         setting, why = f"group_size={size}", "a group averages gradients in every step"

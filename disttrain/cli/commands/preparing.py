@@ -55,14 +55,14 @@ def prepare(
 ) -> int:
     """Turn text into files of tokens that data.name=prepared reads from disk.
 
-    Needs little memory and says how far it is. Given again after an interruption, it goes on where it was.
+    Needs little memory and says how far it is. If you run it again after an interruption, it goes on where it was.
 
     Args:
         paths: Files (text, JSON, CSV, Parquet; compressed or not), folders, or data sets of Hugging Face by folder or name.
         output: The folder to write.
         tokenizer: A tokenizer.json, a folder with one, a name on Hugging Face, or bytes.
         separator: Put after each document. Default: a zero byte, or the token that ends a text.
-        suffixes: What is taken from folders, compressed or not. The command names the files that it skips.
+        suffixes: The endings of the files to read from folders, compressed or not. The command names the files that it skips.
         field: The field or column with the text. "" reads JSON and CSV as plain text.
     """
     from disttrain.tasks.data.preparation import prepare
@@ -70,12 +70,13 @@ def prepare(
     endings = tuple(suffixes.lower().split(","))
     if not all(each.startswith(".") and len(each) > 1 for each in endings):
         raise UserError(f"--suffixes must be endings with a dot, such as .txt,.py, got {suffixes!r}")
+    # A StopRequest is true once a signal has asked this process to stop. `prepare` polls it.
     return prepare(paths, output, StopRequest().listen().__bool__, tokenizer, separator, endings, field)
 
 
 def show(path: Config, /, *overrides: Overrides) -> None:
     """Print the resolved config, each value with where it comes from. The output is a config file again."""
-    preload("disttrain.training.config")
+    preload("disttrain.training.config")  # faster than the plain import, as it pauses the garbage collector
     from disttrain.training.config import load_config, show
 
     write_line(show(load_config(path, overrides)).removesuffix("\n"))

@@ -43,7 +43,7 @@ class CheckResult(NamedTuple):
 
 
 def self_test(as_json: bool, device: str = "cuda", checks: Mapping[str, Check] = CHECKS) -> int:
-    """Prints a block for a bug report; returns 0 if no check has failed. ``device="cpu"`` tries the checks themselves."""
+    """Prints a block for a bug report; returns 0 if no check has failed. ``device="cpu"`` tests the checks without a GPU."""
     if RankInfo.from_environment().world_size > 1:
         raise UserError("doctor --gpu starts its own workers: run it without a launcher")
     if device == "cuda" and not num_gpus():
@@ -100,13 +100,13 @@ def _result(name: str, check: Check, device: str) -> CheckResult:
 
 def _run_workers(name: str, workers: int, device: str, folder: Path) -> list[int | None]:
     """Runs a check's workers until all have ended, one has failed, or the time is up. Returns the exit codes; None if killed."""
-    store, processes = serve_store(one_host=True), []
+    store, processes = serve_store(one_host=True), []  # torch's key-value store, for the rendezvous
     try:
         for rank in range(workers):
-            place = RankInfo(rank, workers, rank, workers).variables("127.0.0.1", store.port) if workers > 1 else {}
+            variables = RankInfo(rank, workers, rank, workers).variables("127.0.0.1", store.port) if workers > 1 else {}
             with (folder / f"{rank}.out").open("w") as out, (folder / f"{rank}.err").open("w") as err:
                 command = [sys.executable, "-m", "disttrain.cli.selftest", name, device]
-                processes.append(subprocess.Popen(command, cwd=folder, env=os.environ | place, stdout=out, stderr=err))
+                processes.append(subprocess.Popen(command, cwd=folder, env=os.environ | variables, stdout=out, stderr=err))
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while None in (codes := [each.poll() for each in processes]) and not any(codes) and time.monotonic() < deadline:
             time.sleep(0.1)

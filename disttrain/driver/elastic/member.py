@@ -2,6 +2,10 @@
 
 A *snapshot* is the run's state, which one worker uploads so that a newcomer, or a worker that has fallen behind, can go on from
 it. Only the leader of a sharded worker has this connection, and nothing here changes the model: see `worker.py`.
+
+``log`` is this worker's position in the run's log. A worker that has missed payloads has *lost track*, and needs a snapshot. It
+has *strayed* if the cause is that its anchor drifted. A connection that is *given up* has ended for good. A worker is *cut off*
+if it has lost track or given up.
 """
 
 import math
@@ -37,7 +41,10 @@ from disttrain.worlds.packing import unpack
 from disttrain.worlds.world import CPU
 
 SILENCES_TO_AGREE = 2
-"""The time for agreeing on a step at which all stop, in units of ``Timeouts.silence``. Batch systems kill after 30 seconds."""
+"""The time for agreeing on a step at which all stop, in units of ``Timeouts.silence``, which is 10 seconds by default.
+
+Batch systems kill a process 30 seconds after they have asked it to stop.
+"""
 
 
 class TooLate(UserError):
@@ -53,10 +60,10 @@ class ElasticMember(Participant):
 
     Threads, between which this class has no lock:
 
-    - The lane's jobs call :meth:`note_record` and :meth:`take_back`.
-    - :meth:`watch_stop_requests` starts a thread that polls for a stop request. That thread sets ``status.wish``, or calls
-    :meth:`leave`.
-    - The loop's thread calls everything else, and :meth:`leave` too.
+    - The lane's jobs call :meth:`note_record` and :meth:`take_back`, and read :attr:`is_leaving`.
+    - :meth:`watch_stop_requests` starts a thread that polls for a stop request. That thread reads :attr:`is_leaving`, sets
+      ``status.wish``, and may call :meth:`leave`.
+    - The loop's thread calls everything else, directly or through the world, and :meth:`leave` too.
     """
 
     def __init__(self, attached: Attachment, world: ElasticWorld, recovery: Recovery) -> None:
@@ -64,17 +71,17 @@ class ElasticMember(Participant):
         self.attached, self.world, self.log = attached, world, world.log
         self.status = attached.status
         self.recovery = recovery
-        self.lineage = attached.lineage = Lineage(self.log)
+        self.lineage = attached.lineage = Lineage(self.log)  # the last common round in this worker's state
         self.site_validations: dict[int, Validation] = {}  # each site's latest validation
         self._strategy = attached.strategy
-        self._bill = BucketBill(attached.strategy, world)
+        self._bill = BucketBill(attached.strategy, world)  # reports the daily use of a bucket
         self._rounds_file: RoundsFile | None = None
-        self._steps_since_order = 0
+        self._steps_since_order = 0  # since a record has ordered a snapshot from this worker
         self._has_left = threading.Event()
         self._stop_requested: Callable[[], bool] = lambda: False
         self._stops_all = False
         self._timeline: TimelineFile | None = None
-        self.ticks = attached.ticks
+        self.ticks = attached.ticks  # None unless the strategy trains on while a round is late
         world.participant = self
 
     # --- the Participant that the world calls ------------------------------------------------------------------------
@@ -89,7 +96,10 @@ class ElasticMember(Participant):
 
     @property
     def meeting_step(self) -> int:
-        """The step for side-channel exchanges. It is capped, because a worker left out of the last rounds may be past the end."""
+        """The step for *meetings*: exchanges on the side channel, for numbers that do not enter the model.
+
+        The step is capped, because a worker left out of the last rounds may be past the end.
+        """
         return min(self.step, self.status.last_step or self.step)
 
     @property
@@ -111,12 +121,13 @@ class ElasticMember(Participant):
         return self.status.take_progress(self.tick)
 
     def take_back(self, progress: Progress) -> None:
+        """Keeps ``progress`` for the next round, because its own round has closed without this worker."""
         self.status.take_back(progress)
 
     def note_record(self, record: Record) -> None:
         self.status.note_record(record)
         self._bill.note_record(record)
-        if self._rounds_file is not None and self.world.leads:
+        if self._rounds_file is not None and self.world.leads:  # one worker on each host writes the files
             self._rounds_file.note(record, self.log.run_state.site_slots)
         for each in record.contributions:
             if each.progress.validation is not None and each.progress.validation.samples:
@@ -159,7 +170,7 @@ class ElasticMember(Participant):
         if run_state.is_over:
             raise TooLate(TOO_LATE)
         newest, has_origin = run_state.newest, has_founder_metadata and starts[0]["origin"] == origin
-        has_company = bool(run_state.present) or not newest.number  # before the first round, nobody has more
+        has_company = bool(run_state.present) or not newest.number  # before the first round, no worker has a later state
         if not (has_origin and newest.kept_from == 1 and newest.number * newest.replay_bytes < state_bytes and has_company):
             return "loads"
         log.go_on_after(rules.first_record(run_state.spec))
@@ -180,7 +191,10 @@ class ElasticMember(Participant):
     # --- between steps -----------------------------------------------------------------------------------------------
 
     def close_the_step(self) -> None:
-        """Records the step in the timeline, and notes that this worker makes no more side-channel exchanges inside it."""
+        """Records the step in the timeline, and notes that this worker joins no more meetings inside it.
+
+        The caller then sees to :meth:`snapshot_duty`, and calls :meth:`end_step` last.
+        """
         self._note_step()
         self.world.pass_meetings()
 
@@ -196,7 +210,10 @@ class ElasticMember(Participant):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the next step is to be skipped: the run is beyond it, or this worker is slow and its loop does not ask."""
+        """Whether the driver must leave out the next step by itself.
+
+        Either the run is beyond that step, or the balancer skips it and the loop never calls ``trains()`` to find that out.
+        """
         is_behind = self.log.run_state.newest.step > self.step if self.ticks is None else self.ticks.jumps
         return (is_behind or self.attached.balancer.skips_unasked) and not self.log.connection.given_up
 
@@ -221,7 +238,7 @@ class ElasticMember(Participant):
             self.world.rounds.wait_for_rounds(self.tick)
 
     def _is_time_for_a_snapshot(self) -> bool:
-        """Returns whether to write an ordered snapshot now.
+        """Returns whether to write an ordered snapshot now. Call it once in a step, because it counts the steps.
 
         A step without an exchange in flight is better: otherwise the worker must wait for the result, and send it along.
         """
@@ -293,7 +310,7 @@ class ElasticMember(Participant):
 
     @property
     def is_trusted(self) -> bool:
-        """Whether this site's buffers may become the run's."""
+        """Whether the final model may take this site's buffers, such as batch norm statistics. Not after unsound updates."""
         return not self.recovery.count and self._strategy.context.soundness.refusal is None
 
     def summary_entries(self, completed: bool) -> dict[str, Any]:

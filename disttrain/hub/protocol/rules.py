@@ -1,6 +1,12 @@
 """Computes the next record, by pure functions of the previous record, the contributions and the notices.
 
 Workers may propose different records, because they have seen different things. Only the first one that is created counts.
+
+A *notice* announces a change in a worker's state. `messages.py` explains every kind, and every field of a record. A worker that
+joins posts "hello", then "load" if it needs a snapshot, then "ready", which makes it a member. It may "pause" and be "ready"
+again, and ends with "done" or "gone". Another worker posts "silent" for a worker that no longer answers.
+
+A record *orders* a snapshot by naming its writer. An *order* is the number of that record.
 """
 
 import sys
@@ -26,7 +32,7 @@ FEWEST_KEPT, MOST_KEPT = 8, 512
 LOADING_FACTOR = 16
 """This many times as many rounds are kept for a worker that loads a snapshot, or pauses."""
 MANY = 8
-"""From this many members on, a round has a deadline, and one member closes the rounds of a few bytes for all."""
+"""From this many members on, a round has a deadline. If its payloads are tiny, one member also gathers them for all."""
 ANCHOR_TOLERANCE = 1e-3
 """Different GPUs round differently, so anchors may differ by this share of their norm."""
 MOST_LOST = 8
@@ -47,7 +53,7 @@ def first_record(spec: RunSpec) -> Record:
 
 
 def places(spec: RunSpec, notices: Iterable[Notice]) -> list[str]:
-    """Returns the place of every worker so far, by its number. Workers with equal places write to the same run folder."""
+    """Returns the place of every worker so far, by its number. A *place* is a random token that stands for a run folder."""
     return [spec.place] * spec.founders + [each.place for each in notices if each.kind == "hello"]
 
 
@@ -89,8 +95,8 @@ def lost(spec: RunSpec, record: Record, notices: Notices) -> dict[int, str]:
     earlier = notices.before(record.notices)
     last = {each.worker: each for each in earlier if each.worker is not None}
     there = {*record.members, *record.paused, *record.loading}
-    trained = ("pause", "ready", "silent")
-    silent = [worker for worker in (*range(spec.founders), *last) if worker not in last or last[worker].kind in trained]
+    kinds_with_state = ("pause", "ready", "silent")  # a worker had the run's state if its last notice is one of these
+    silent = [worker for worker in (*range(spec.founders), *last) if worker not in last or last[worker].kind in kinds_with_state]
     reasons = dict.fromkeys(silent, SILENT) | {worker: each.text for worker, each in last.items() if each.kind == "gone"}
     return {worker: reason for worker, reason in reasons.items() if worker not in there} | record.lost
 
@@ -120,7 +126,7 @@ def having_posted(kind: str, previous: Record, notices: Notices) -> list[int]:
 
 
 def needing_a_round(spec: RunSpec, previous: Record, notices: Notices, taken: Collection[int]) -> list[int]:
-    """Returns the workers that get no snapshot unless the open round closes. ``taken`` has the orders that are carried out.
+    """Returns the workers that get no snapshot unless the open round closes. ``taken`` has the orders that were carried out.
 
     Only a record can order a snapshot, and the writer must first finish the rounds that it has begun. Only the state before the
     first round needs no order.
@@ -161,6 +167,7 @@ def stray_from(previous: Record, record: Record, own: Contribution) -> int | Non
     senior = next((worker for worker in previous.members if worker in theirs), None)
     if senior is None or (there := theirs[senior]) is None or (here := own.progress.anchor) is None:
         return None
+    # `here` and `there` are checksums of the anchors: the norm and the sum of some entries.
     return senior if max(abs(one - other) for one, other in zip(here, there, strict=True)) > ANCHOR_TOLERANCE * there[0] else None
 
 
@@ -183,10 +190,11 @@ def next_record(
 ) -> Record:
     """Returns the record that ``author`` proposes for the round after ``previous``, with the contributions ``parts``.
 
-    ``refused`` and ``usual`` are the guards' verdict on them, if the round has deltas. The ``late`` members have missed its
-    deadline. A coordinator passes None as ``author``, and its ``mean``.
+    If the round has deltas, ``refused`` has those that the guards left out, and ``usual`` the guards' history of norms. The
+    ``late`` members have missed the round's deadline. A coordinator passes None as ``author``, and its ``mean``.
     """
     number, last = previous.number + 1, news(previous, notices)
+    # A record leaves out these two fields. Here, `order` is a request to a coordinator, and not for a snapshot.
     parts = sorted((each.model_copy(update={"order": None, "snapshots": ()}) for each in parts), key=lambda each: each.worker)
     contributors = [each.worker for each in parts]
     ready = having_posted("ready", previous, notices)
@@ -204,7 +212,8 @@ def next_record(
     held_out = previous.held_out | {site: each.samples for site, each in validations.items() if each.samples}
     stop_at, finished = _ending(spec, previous, notices, parts, [*members, *paused], _has_learned_enough(validations, held_out))
     sound = [each for each in parts if each.worker not in {refusal.worker for refusal in refused}]
-    is_withheld = mean is not None and not mean.size
+    is_withheld = mean is not None and not mean.size  # a private run shows no mean of too few updates
+    # A withheld round's work is not lost if every contributor adds it to its next delta (`may_be_late`).
     is_discarded = not sound or (is_withheld and not all(each.progress.may_be_late for each in sound))
     return record_after(
         previous,
@@ -248,7 +257,10 @@ def record_after(
 def _membership(
     previous: Record, notices: Notices, contributors: Sequence[int], late: Sequence[int], kept: int
 ) -> tuple[tuple[int, ...], dict[int, int], list[int]]:
-    """Returns the members after a round, the paused workers with the rounds of their pauses, and the silent ones."""
+    """Returns the members after a round, the paused workers with the rounds of their pauses, and the workers that may be silent.
+
+    The last list also has healthy members. :func:`_lately_lost` removes every worker that is still a member.
+    """
     number, last = previous.number + 1, news(previous, notices)
     ready = having_posted("ready", previous, notices)
     staying = {*contributors, *late}
@@ -266,7 +278,7 @@ def _membership(
 
 
 def _with_discarded(before: Discarded, parts: Sequence[Contribution]) -> Discarded:
-    """Adds the steps of a round. Those of several fragments overlap, and count once."""
+    """Adds the ``span`` steps of a discarded round. The rounds of several fragments overlap, and their steps count once."""
     tick, span = parts[0].tick, max(each.progress.span for each in parts)
     steps = min(span, tick - before.until)
     return Discarded(before.steps + steps, tick) if steps > 0 else before
@@ -298,7 +310,10 @@ def _ending(
     members: Sequence[int],
     is_enough: bool,
 ) -> tuple[int | None, bool]:
-    """Returns the tick at which all stop, if any, and whether the run is then finished."""
+    """Returns the tick at which all stop, if any, and whether the run is then finished.
+
+    A contributor may *wish* to stop or to finish. The end is ``lag`` ticks later, when every worker has read this record.
+    """
     if previous.stop_at is not None:
         return previous.stop_at, previous.finished
     wishes = {each.progress.wish for each in parts} - {None}
@@ -307,6 +322,7 @@ def _ending(
     if is_enough:
         wishes.add("finish")
     place_of = places(spec, notices)
+    # With `spec.stops`, the run ends when no worker of the first host is left.
     orphaned = spec.stops and all(place_of[worker] != spec.place for worker in members)
     if not wishes and not orphaned:
         return None, False
@@ -321,7 +337,7 @@ def _validations(spec: RunSpec, notices: Notices, parts: Sequence[Contribution])
 
 
 def _has_learned_enough(validations: Mapping[int, Validation], held_out: Mapping[int, int]) -> bool:
-    """Returns whether sites with more than half of all held-out samples would stop early. Absent ones would not."""
+    """Returns whether sites with more than half of all held-out samples would stop early. An absent site counts as a no."""
     if any(site not in held_out and not validation.is_enough for site, validation in validations.items()):
         return False  # it has yet to validate, and may have most samples
     weights = dict.fromkeys(validations, 1) | dict(held_out)

@@ -1,4 +1,7 @@
-"""Runs a hub: in a thread of this process, or as the command ``disttrain hub``."""
+"""Runs a hub: in a thread of this process, or as the command ``disttrain hub``.
+
+A hub's *place* is public: its host, its port, and the hash of its certificate (the *pin*). Its *address* adds the hub's secret.
+"""
 
 import asyncio
 import ctypes
@@ -46,9 +49,9 @@ class OwnHub:
         behind: The ``https://`` URL of a reverse proxy that ends TLS. The hub then speaks plain HTTP.
 
     Attributes:
-        address: The text that ``new_line`` takes. It holds the hub's secret.
-        place: The address at which clients reach the hub.
-        local_place: The address at which this host reaches it.
+        address: The text from which ``new_line`` makes a new run's join line. It holds the hub's secret.
+        place: The host and port at which clients reach the hub.
+        local_place: The host and port at which this host reaches the hub.
         port: The port on which the hub listens.
         disk: The hub's objects.
     """
@@ -107,7 +110,7 @@ class OwnHub:
         loop.set_default_executor(ThreadPoolExecutor(_DISK_THREADS, "disttrain hub's disk"))
         server = HubServer(self.disk, self._identity.secret, self._limits)
         tls = None if plain else self._identity.tls
-        handshake_seconds = None if plain else self._limits.stranger_seconds
+        handshake_seconds = None if plain else self._limits.stranger_seconds  # the time that a client has to authenticate
         listening = await loop.create_server(
             server, sock=self._listener, ssl=tls, backlog=_BACKLOG, ssl_handshake_timeout=handshake_seconds
         )
@@ -120,7 +123,8 @@ class OwnHub:
 def _keep_the_heap_small() -> None:
     """Makes all threads share one malloc arena, and lets glibc map blocks that are larger than a payload's piece separately.
 
-    Python rebuilds its table of interned strings whenever many paths have passed through it. Old tables would stay in the heap.
+    pathlib interns the parts of file names, so Python often rebuilds its table of interned strings. In the heap, the old tables
+    would stay. Mapped blocks, here those from 1.25 MiB on, go back to the system when they are freed.
     """
     if sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallopt"):
         for option, value in {_M_ARENA_MAX: 1, _M_MMAP_THRESHOLD: 5 * 2**18, _M_TRIM_THRESHOLD: 2**23}.items():
@@ -180,7 +184,7 @@ def _claim(folder: Path, stack: ExitStack) -> None:
     import fcntl  # Windows has none
 
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not (folder / "hub.lock").exists() and {"runs", "incoming"} & set(os.listdir(folder)):
+    if not (folder / "hub.lock").exists() and {"runs", "incoming"} & set(os.listdir(folder)):  # the folders that `Disk` uses
         raise UserError(f"{folder} holds other files than a hub's: give the hub a folder of its own")
     lock = stack.enter_context((folder / "hub.lock").open("w"))
     try:

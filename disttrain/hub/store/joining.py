@@ -1,4 +1,4 @@
-"""Creates a run in a store, and opens the store of an existing run. This is the package's entry point."""
+"""Creates a run in a store, and opens the store of an existing run. This is the entry point of ``hub.store``."""
 
 from disttrain.core.errors import UserError
 from disttrain.hub.server.serving import OwnHub
@@ -15,14 +15,14 @@ __all__ = ["JoinLine", "OwnHub", "new_line", "new_private_line", "open_store"]
 
 
 def new_line(hub: str) -> JoinLine:
-    """Makes an empty run with a new secret. Raises ``UserError`` if the place cannot be reached, or cannot keep a run.
+    """Makes an empty run, and returns its join line. Raises ``UserError`` if the store cannot be reached, or cannot keep a run.
 
     Args:
         hub: A hub's address, ``s3://BUCKET/PATH`` or a folder, or ``env:NAME`` or ``@FILE`` that holds one.
     """
     target = parse_hub(hub)
     if isinstance(target, BucketPlace):
-        target = with_settings(target)
+        target = with_settings(target)  # the endpoint and region, from AWS's environment variables
     line = JoinLine(Secret.new(), target.place if isinstance(target, HubAddress) else target)
     try:
         with _unsealed(line) as store:
@@ -45,10 +45,10 @@ def new_private_line(hub: str, least: int = 1) -> OwnerLine:
 
 
 def open_store(line: JoinLine, redeems: bool = True) -> Store:
-    """Returns the run's sealed store. Raises ``UserError`` if a bucket's credentials are missing, or a site is no member.
+    """Returns the run's encrypted store. Raises ``UserError`` if a bucket's credentials are missing, or a site is no member.
 
-    Only a site's invitation needs a connection at once. With ``redeems``, an unused invitation is redeemed, and the call waits
-    until the owner has admitted the site.
+    A site's invitation connects at once, and other lines when the store is first used. With ``redeems``, an unused invitation is
+    redeemed, and the call waits until the owner has admitted the site. Otherwise an unused invitation raises ``UserError``.
     """
     if isinstance(line, OwnerLine | SiteLine):
         from disttrain.hub.private import invitations, owner

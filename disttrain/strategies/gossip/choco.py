@@ -3,16 +3,16 @@
 "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication" (arXiv 1902.00340), and for deep
 learning "Decentralized Deep Learning with Arbitrary Communication Compression" (arXiv 1907.09356).
 
-Every worker i has a replica x̂_i that all its peers know, because it changes only by the messages that i sends. With C the
-compressor, after a round's local steps to x_i:
+Every worker i has a *replica* x̂_i: a public estimate of its model, which changes only by the messages that i sends. With C the
+compressor, W the topology's mixing weights and γ the ``consensus_lr``, after a round's local steps to x_i:
 
     q_i = C(x_i − x̂_i)      x̂_j ← x̂_j + q_j, wherever it is held      x_i ← x_i + γ Σ_j W_ij (x̂_j − x̂_i)
 
 As the workers agree, x_i − x̂_i vanishes, and so does the compression error. The mean over workers is preserved for any C.
 
-A worker stores its own replica and its flow s_i = Σ_j W_ij (x̂_j − x̂_i): two vectors, whatever the number of peers. The paper's
-implementation stores Σ_j W_ij x̂_j instead. The flow is small, and both ends of a link add opposite amounts to it, so only
-rounding errors of small numbers accumulate over a run.
+A worker stores its own replica and its *flow* s_i = Σ_j W_ij (x̂_j − x̂_i): two vectors, whatever the number of peers. So it holds
+its peers' replicas only inside that sum. The paper's implementation stores Σ_j W_ij x̂_j instead. The flow is small, and both ends
+of a link add opposite amounts to it, so only rounding errors of small numbers accumulate over a run.
 
 The peers must stay the same, because a worker that misses one of a peer's messages does not know that peer's replica.
 """
@@ -35,13 +35,15 @@ from disttrain.worlds.world import World
 
 
 class Choco(Gossip):
-    """Compresses each parameter alone, because errors are relative to the compressed vector: small parameters would vanish.
+    """CHOCO-SGD. :meth:`begin` allocates the state, :meth:`open` runs before the first step, and :meth:`combine` ends a round.
+
+    Each parameter is compressed alone. Errors are relative to the compressed vector, so small parameters would otherwise vanish.
 
     :meth:`_flow_of` runs on the lane, and decodes the peers' payloads while the training loop waits. The loop's thread encodes.
     """
 
     config: "ChocoConfig"
-    temporary_copies = 6.0
+    temporary_copies = 6.0  # of the vector, in an exchange: for the simulator's forecast of memory
     states = ("replica", "flow")
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
@@ -57,15 +59,16 @@ class Choco(Gossip):
         self._replica.copy_(self.x)
 
     def restart(self, origin: Tensor) -> None:
-        """Keeps the replica, because the peers know it. The next messages bring it to the loaded weights."""
+        """Keeps the replica when the user loads other weights, because the peers know it. The next messages update it."""
 
     def combine(self, mixing: Mixing) -> None:
-        self.count(mixing)
+        self.count(mixing)  # the messages, for the metrics
         payload = self._encode(self.x - self._replica)
         own = self._decode(payload)
         self._flow += self.lane.start(self._flow_of, payload, own, mixing).take()
         self._replica += own
         weights = mixing.weights[self.world.positions].sum(1, keepdim=True).to(own, non_blocking=True)
+        # The metric `peer_distance`: the squared distance from this worker's replica to the weighted mean of its peers'.
         self.measured((self._flow / weights).square_().sum(1, keepdim=True))
         self.x += self._flow.mul(self.consensus_lr).to(self.x.dtype)
 

@@ -3,6 +3,9 @@
 A prompt and its answer are encoded as one text. The answer begins where these tokens differ from those of the prompt alone, so a
 token that spans the boundary belongs to the answer. A text gets the tokens that the tokenizer adds, such as BOS, and the end
 token unless it has it. A conversation gets only what its chat template writes.
+
+An example's ``prompt`` tells its form: bytes for a text, a list of turns for a prompt with answers, and ``[]`` for a whole
+conversation, which is then its only answer. The assistant's turns are *learned* unless they have the weight 0.
 """
 
 from bisect import bisect_right
@@ -58,7 +61,7 @@ class ExampleEncoder:
     ) -> None:
         self.name = tokenizer
         self.unit: Unit = "byte" if tokenizer == BYTES else "token"
-        self._place: Path | None = None if tokenizer == BYTES else locate(tokenizer, revision)
+        self._place: Path | None = None if tokenizer == BYTES else locate(tokenizer, revision)  # its file or folder
         self._template = template
         self._score_all = score_all
 
@@ -95,7 +98,7 @@ class ExampleEncoder:
 
     @property
     def ends_answers(self) -> bool:
-        """Whether the chat template writes anything after the last answer. GLM's leaves that to the next turn."""
+        """Whether the chat template writes anything after the last answer. That of the GLM models does not."""
         return self._chat_template.closing != ""
 
     def stop_tokens(self) -> list[int]:
@@ -164,13 +167,14 @@ class ExampleEncoder:
         for turns, (tokens, scored) in zip(self._conversations(example), sequences, strict=False):
             if not any(turn.get("weight") == 0 for turn in turns[0 if self._score_all else len(example.prompt) :]):
                 continue
-            ids, places = self._answer_places(Chat(self._chat_template, example.options), turns)
+            ids, spans = self._answer_slices(Chat(self._chat_template, example.options), turns)
             if ids != tokens.tolist():
                 raise ValueError("a turn of weight 0 cannot be found where the tokenizer escapes special tokens: remove these")
-            learned = _mask(len(ids), [place for is_kept, place in places if is_kept])
-            for place in (place for is_kept, place in places if not is_kept):
-                # A template's marks may include more of the turn, such as its header.
-                scored[place if self._score_all or example.prompt else _widened(place, scored & ~learned)] = False
+            learned = _mask(len(ids), [span for learns, span in spans if learns])
+            for span in (span for learns, span in spans if not learns):
+                # In a whole conversation, the mask may come from the template's {% generation %} tags. These may enclose more of
+                # the turn, such as its header, so the scored tokens next to the span are removed too.
+                scored[span if self._score_all or example.prompt else _widened(span, scored & ~learned)] = False
         return sequences
 
     def _encode_texts(self, examples: Sequence[Example]) -> list[list[Scored]]:
@@ -196,17 +200,17 @@ class ExampleEncoder:
         if not examples:
             return []
         # A tokenizer may be set to escape the special tokens in contents, which it can do only while it renders.
-        at_once = getattr(self._pretrained, "sanitize_control_tokens", False)
+        escapes = getattr(self._pretrained, "sanitize_control_tokens", False)
         rendered: list[Any] = []
         for example in examples:
             chat, prompt = Chat(self._chat_template, example.options), list[Any](example.prompt)
-            if at_once:
+            if escapes:
                 rendered += [chat.ids(prompt, to_answer=True), *(chat.ids(prompt + answer) for answer in example.answers)]
             else:
                 texts = [chat.text(prompt + answer) for answer in example.answers]
                 rendered += [prompt_in(chat, prompt + example.answers[0], len(prompt), texts[0]), *texts]
         return self._score_after_prompts(
-            examples, rendered if at_once else self._tokenized(rendered, add_special_tokens=False)["input_ids"]
+            examples, rendered if escapes else self._tokenized(rendered, add_special_tokens=False)["input_ids"]
         )
 
     def _score_after_prompts(self, examples: Sequence[Example], ids: list[list[int]]) -> list[list[Scored]]:
@@ -230,10 +234,10 @@ class ExampleEncoder:
         if chat.marks_answers:
             ids, marks = chat.marked(turns)
             return Scored(np.array(ids, self.dtype), np.array(marks, bool))
-        ids, places = self._answer_places(chat, turns)
-        return Scored(np.array(ids, self.dtype), _mask(len(ids), [place for _, place in places]))
+        ids, spans = self._answer_slices(chat, turns)
+        return Scored(np.array(ids, self.dtype), _mask(len(ids), [span for _, span in spans]))
 
-    def _answer_places(self, chat: Chat, turns: Turns) -> tuple[list[int], list[tuple[bool, slice]]]:
+    def _answer_slices(self, chat: Chat, turns: Turns) -> tuple[list[int], list[tuple[bool, slice]]]:
         """Returns the tokens of a conversation, and for each turn of the assistant whether it is learned, and where it is."""
         text = chat.text(turns)
         encoded = self._tokenized([text], add_special_tokens=False, return_offsets_mapping=True)
@@ -242,15 +246,16 @@ class ExampleEncoder:
             raise ValueError(f"the tokenizer {self.name} cannot tell which tokens the assistant says: {cure}")
         ids = encoded["input_ids"][0]
         ends = [end for _, end in encoded["offset_mapping"][0]]
-        places = []
+        spans = []
         for turn, (begin, end) in answer_spans(chat, turns, text):
             first, after = bisect_right(ends, begin), bisect_right(ends, end)
             # Some templates end only the last turn themselves, or end it with another token. The model must still learn to stop.
             if first < after < len(ids) and ids[after] in self._special:
                 is_ended = ids[after - 1] in self._special or text[ends[after - 1] - 1].isspace()
+                # Score the next special token if the turn lacks an end, or is a tool call that only the next turn ends.
                 after += not is_ended or ("tool_calls" in turn and not self.ends_answers)
-            places.append((is_learned(turn), slice(first, after)))
-        return ids, places
+            spans.append((is_learned(turn), slice(first, after)))
+        return ids, spans
 
     @cached_property
     def _special(self) -> set[int]:
@@ -288,16 +293,16 @@ class ExampleEncoder:
         return tokenizer
 
 
-def _mask(size: int, places: list[slice]) -> NDArray[np.bool_]:
+def _mask(size: int, spans: list[slice]) -> NDArray[np.bool_]:
     mask = np.zeros(size, bool)
-    for place in places:
-        mask[place] = True
+    for span in spans:
+        mask[span] = True
     return mask
 
 
-def _widened(place: slice, mask: NDArray[np.bool_]) -> slice:
-    """Returns ``place`` with the entries of ``mask`` that adjoin it on both sides."""
-    first, after = place.start, place.stop
+def _widened(span: slice, mask: NDArray[np.bool_]) -> slice:
+    """Returns ``span`` with the entries of ``mask`` that adjoin it on both sides."""
+    first, after = span.start, span.stop
     while first and mask[first - 1]:
         first -= 1
     while after < len(mask) and mask[after]:

@@ -1,7 +1,8 @@
 """Reads the rows of a file one by one: JSON lines, a JSON array, CSV, TSV, Parquet, Arrow, or a data set that ``datasets`` saved.
 
-Memory does not grow with the file. An unreadable row raises a ValueError with the file, the line and the cause. `datasets` is
-used only for its own formats. For the others it takes two to five times as long and twice the memory, and it names no line.
+Memory does not grow with the file, except that a Parquet file inside a compressed one, such as .gz, is unpacked into memory. An
+unreadable row raises a ValueError with the file, the line and the cause. `datasets` is used only for its own formats. For the
+others it takes two to five times as long and twice the memory, and it names no line.
 """
 
 import csv
@@ -39,11 +40,11 @@ class FileRow(NamedTuple):
     values: dict[str, Any]
     """The values by their columns; empty if a JSON value is not an object."""
     next: int
-    """The ``start`` from which :func:`read_rows` yields the rows after this one: a byte of JSON lines, else a number of rows."""
+    """The ``start`` from which :func:`read_rows` yields the rows after this one: a byte offset in JSON lines, else a count."""
     progress: int
     """About how many bytes of the file have been read."""
     typed: bool = True
-    """False if the format has only texts, as CSV."""
+    """False if the format has only strings, as CSV."""
     pads_objects: bool = False
     """True if the format gives each object the keys of all others in its column, with null values, as Parquet does."""
 
@@ -91,6 +92,7 @@ def kind_of(path: Path) -> Kind | None:
     if path.is_dir():
         return "arrow"
     with opened(path) as content:
+        # The byte 0x15 begins Parquet's first page header. It tells Parquet from a text that begins with PAR1.
         return "parquet" if content.stream.read(5) == b"PAR1\x15" else KINDS.get(suffix_of(path.name))
 
 
@@ -139,7 +141,7 @@ def _object(value: Any) -> dict[str, Any]:
 
 def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
     with opened(path) as content:
-        end = content.start
+        end = content.start  # after a BOM
         for number, line in enumerate(_lines(content, path, newline=""), 1):
             end += len(line.encode())
             written = line.lstrip("\ufeff").rstrip()  # files that were joined have a BOM each
@@ -241,6 +243,8 @@ class _JsonScanner:
 
 
 class TableLine(NamedTuple):
+    """A line of a CSV or TSV file, whose cells are not matched with the header's names yet."""
+
     line: int
     cells: list[str]
     progress: int

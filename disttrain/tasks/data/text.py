@@ -2,6 +2,8 @@
 
 The standard library is the default: some 8 MB of real text that every machine has. Other versions of Python have other sources,
 which gives the corpus another fingerprint. Workers compare their fingerprints before they start.
+
+A *partition* decides which worker or client gets which samples. It can go by a document's *source*, such as its top folder.
 """
 
 import platform
@@ -24,8 +26,8 @@ from disttrain.tasks.data.tokenizer_files import BYTES
 
 @data_sources.register
 class TextConfig(FilesConfig):
-    """Text files, which every worker reads and encodes when it starts. For more text, `disttrain data prepare` does it once. Of
-    folders, files that end in .md, .rst or .txt are read or, if there are none, files of rows such as .jsonl or .csv.
+    """Text files, which every worker reads and encodes when it starts. For more text, `disttrain data prepare` does it once.
+    From a folder, the .md, .rst and .txt files are read. If it has none, files of rows such as .jsonl or .csv are read.
 
     A partition can divide the text by its sources: the folders and files directly below each of the paths, or the path itself
     if it is a file.
@@ -41,7 +43,7 @@ class TextConfig(FilesConfig):
         self._encoder()
 
     def build(self, seed: int) -> Corpus:
-        notes = Notes()
+        notes = Notes()  # counts the files and rows that are left out, for the user
         documents, encoder = self.documents(notes), self._encoder()
         files = "1 file" if len(documents) == 1 else f"{len(documents)} files"
         encoding = "" if encoder.unit == "byte" else f", encoded by {self.tokenizer}"

@@ -1,8 +1,11 @@
 """The checkpoint of a sharded worker. Each of its processes writes a part, and any number of processes can resume from them.
 
-A part has the process's rows of the parameters and of the optimizer's state. It also has the strategy's state for the parameters
-that the process owns. A reader memory-maps all parts, and touches only what it needs. torch's own distributed checkpoints would
-do that too, but their metadata are pickled.
+A *part* has the process's shards of the parameters and of the optimizer's state. It also has its *pieces*: the strategy's state
+for the parameters that the process owns. The rest of the strategy's state, the *small state*, is equal in all processes. In this
+file, a ``Snapshot`` is the content of a checkpoint, and ``site`` is the group of the worker's processes.
+
+A reader memory-maps all parts, and touches only what it needs. torch's own distributed checkpoints would do that too, but their
+metadata are pickled.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,7 +39,10 @@ Part = dict[str, Any]
 
 
 class CheckpointParts:
-    """Writes and reads one process's part of a checkpoint. All processes of the ``site`` must make the same calls."""
+    """Writes and reads one process's part of a checkpoint. All processes of the ``site`` must make the same calls.
+
+    The training loop's thread calls both methods. The background thread of a save begins after the parts are written.
+    """
 
     def __init__(self, attached: ShardedBase, site: ShardGroup) -> None:
         self._attached, self._module, self._site = attached, attached.module, site
@@ -56,6 +62,7 @@ class CheckpointParts:
     def _capture(self) -> Part:
         self._attached.reshard()
         model, buffers = parameters_and_buffers(self._module)
+        # `base` names the frozen, pretrained parameters, of which only a hash is stored.
         base, state_dict = left_out(self._module), self._attached.local_optimizer.state_dict()
         return {
             "model": {name: shard for name, shard in model.items() if name not in base},
@@ -84,6 +91,7 @@ class CheckpointParts:
 
     def _read_model(self, parts: Sequence[Part]) -> None:
         live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()
+        # Apart from the parameters that the hash stands for, the module and the checkpoint must have the same names.
         if different := (live.keys() - verify_base_hash(self._module, stored, parts[0][BASE])) ^ stored:
             raise UserError(f"the checkpoint is {OTHER_MODEL}: only one of the two has the parameter {min(different)}")
         for name in stored:
@@ -100,13 +108,14 @@ class CheckpointParts:
         )
         states: dict[int, dict[str, Any]] = {}
         for number, state in saved["state_dict"]["state"].items():
-            states[number], likes = {}, present.pop(number, {})
+            states[number], live_state = {}, present.pop(number, {})
             for key, value in state.items():
                 if isinstance(value, Tensor):
-                    having = parts if key in parts[0]["sharded"][number] else parts[:1]
-                    like = likes.get(key, parameters[number] if key in parts[0]["sharded"][number] else value)
-                    value = self._resharded([part["optimizer"]["state_dict"]["state"][number][key] for part in having], like, key)
+                    stored = parts if key in parts[0]["sharded"][number] else parts[:1]
+                    like = live_state.get(key, parameters[number] if key in parts[0]["sharded"][number] else value)
+                    value = self._resharded([part["optimizer"]["state_dict"]["state"][number][key] for part in stored], like, key)
                 states[number][key] = value
+        # `is_placed`: the sharded states are DTensors already.
         self._optimizer.restore(saved | {"state_dict": saved["state_dict"] | {"state": states}}, is_placed=True)
 
     def _resharded(self, shards: Sequence[Tensor], like: Tensor, name: str) -> Tensor:
@@ -136,12 +145,12 @@ class ShardedState(TrainingState):
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
-        self._attached.settle()
+        self._attached.settle()  # brings the exchanges in flight into the strategy's state
         own = own | {
             "worker": self._worker,
             "parts": self._names,
             "counts": asdict(self._attached.counts),
-            "kept": self._kept.capture(),
+            "kept": self._kept.capture(),  # the objects given to `run.keep()`
             "driver": self._attached.own_state(),
             "strategy": self._attached.small_state(),
         }
@@ -153,7 +162,7 @@ class ShardedState(TrainingState):
         # The small state comes first, for it says which pieces there are.
         copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
         self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker)
-        if adopts:
+        if adopts:  # the strategy takes its share of the saved workers' states, and not one worker's own
             self._strategy.adopt([self._strategy.local])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(own["counts"])

@@ -1,6 +1,9 @@
 """Makes a config from a file and the command line's overrides. All mistakes are reported together, each with its place.
 
 An override ``optimizer.lr=3e-4`` replaces the value at its key; its value is read by the rules of the file.
+
+A *component* is a section whose ``name`` chooses a class, such as ``optimizer``. The *stamp* is the comment with release and
+format at the top of a config that a run has stored. In this file, a *notice* is a message for the user.
 """
 
 import importlib
@@ -43,7 +46,7 @@ DEFAULT = Origin("default")
 STAMP = "# written by disttrain {release}, format {format}\n"
 STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\n")
 UNSTAMPED = {"imports", "federated", "checkpoint", "recording", "run", "launch"}
-"""The sections by which a stored config from before 0.2.0 is recognised. It has no stamp, and people do not write them all."""
+"""The sections by which a stored config from before 0.2.0 is recognised. It has no stamp. Users' files rarely have all six."""
 
 
 @dataclass
@@ -87,6 +90,7 @@ def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
         settings.add_problem((), f"cannot be read: {(error.strerror or str(error)).lower()}")
         return settings
     except UnicodeDecodeError as error:
+        # 10 is the byte of a newline.
         settings.add_problem((), f"not UTF-8 text, in line {error.object.count(10, 0, error.start) + 1}: save it as UTF-8")
         return settings
     reading = read_yaml(text, (section,) if section else (), lambda line: file._replace(line=line))
@@ -109,7 +113,8 @@ def _stamp(text: str, tree: Mapping[str, Any]) -> dict[str, Any]:
 def _upgrade(settings: Settings, path: str | os.PathLike[str]) -> None:
     """Migrates a stored config of an earlier format, so that it keeps its meaning. Refuses the format of a later release."""
     if settings.stamp and settings.stamp["format"] != CONFIG.version:
-        own = {key: value for key, value in settings.tree.items() if key in CONFIG.stamp}  # mistakes, which are reported later
+        # Migrating removes the keys `release` and `format`. If the user wrote them, they are put back for validation to refuse.
+        own = {key: value for key, value in settings.tree.items() if key in CONFIG.stamp}
         settings.tree = CONFIG.upgraded(settings.tree | settings.stamp, path) | own
 
 
@@ -117,7 +122,8 @@ def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
     """Applies every override ``a.b=value`` to ``settings``.
 
     Overriding a component's ``name`` gives it the new class's defaults. The file's settings for the old class are dropped, with a
-    notice, except those that both classes list in ``lasting``.
+    notice, except those that both classes list in ``lasting``, such as a tokenizer and its revision. These belong together, so
+    overriding one of them drops the others too.
     """
     given: dict[Keys, ParsedYaml] = {}
     for text in overrides:
@@ -125,7 +131,8 @@ def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
         keys = tuple(key.split("."))
         if not (equals and all(keys) and key.isprintable()):
             settings.add_problem((text,), "not an override; write section.key=value", COMMAND_LINE)
-        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:  # or one inside it
+        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:
+            # The keys are equal, or one is a section that contains the other.
             settings.add_problem(keys, f"given twice, first as {dotted(same[0])}", COMMAND_LINE)
         else:
             given[keys] = read_yaml(value, keys, lambda line: COMMAND_LINE)
@@ -141,7 +148,7 @@ def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Colle
     """Empties a component's section if the file wrote it for another class than ``name``. A notice lists the lost settings."""
     written = settings.get(section)
     old = (written or {}).get("name")
-    if old in (None, name):  # None: its settings went with the component around it, or were for no class
+    if old in (None, name):  # None: the section names no class, or was dropped with an enclosing component
         return
     lasting = _lasting(classes_at(section, settings.tree, RunConfig), name)
     kept = {} if any((*section, key) in given for key in lasting) else {key: written[key] for key in lasting if key in written}
@@ -234,14 +241,15 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> 
     imports = [each for each in overrides if each.startswith("imports=")]
     apply_overrides(settings, imports)
     _import_modules(settings, Path(path))
-    _name_components(settings)
+    _name_components(settings)  # an override of `name` must know the class that it replaces
     apply_overrides(settings, [each for each in overrides if each not in imports])
-    _name_components(settings)
+    _name_components(settings)  # for the sections that the overrides have added
     settings.tree.setdefault("run", {})
     name = re.sub("[^A-Za-z0-9._-]+", "-", Path(path).stem).strip("-._")[:100]
     _name(settings, ("run",), name or "run")
     _read_recorded_shares(settings)
     config = validate(settings, RunConfig)
+    # A run that an earlier release began goes on with that release's defaults.
     if config.training.resume == "auto" and legacy("defaults").keep_old_defaults(settings, config):
         config = validate(settings, type(config))
     return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
@@ -308,9 +316,10 @@ def _import_modules(settings: Settings, file: Path) -> None:
 
 
 def _name_components(settings: Settings, path: KeyPath = ()) -> None:
-    """Fills in the ``name`` of each component that has none, from ``path`` down: that of the field's default, with its settings.
+    """Fills in the ``name`` of each component that has none, from ``path`` down.
 
-    A section whose keys are all commented out counts as an empty section.
+    The name, and the settings that the section lacks, come from the field's default value. A section whose keys are all
+    commented out counts as an empty section.
     """
     section = settings.get(path)
     if not isinstance(section, dict):
@@ -345,7 +354,7 @@ def validate(settings: Settings, model: type[M], context: Mapping[str, Any] | No
     try:
         config = model.model_validate_json(json.dumps(settings.tree), context=context)
     except ValidationError as error:
-        if respell(error.errors(), settings.tree, model):
+        if respell(error.errors(), settings.tree, model):  # mends values with one clear meaning, such as 1_000
             return validate(settings, model, context)
         if older := legacy("settings").translate(settings, model):
             return validate(settings, older, context)

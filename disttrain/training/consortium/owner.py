@@ -1,4 +1,10 @@
-"""The server's loop of a federated run. The owner has no data: it calls each round, aggregates, and writes the record."""
+"""The server's loop of a federated run. The owner has no data: it calls each round, aggregates, and writes the record.
+
+A federated run between real sites is a private run, whose owner is also its coordinator. A site has three identities: its *name*,
+its number as a *client*, which is its index in the list of names, and its number as a *worker*, which changes when it restarts.
+
+A *call* asks a cohort to train for a round. After all rounds, one more call (``is_last``) only asks every site to validate.
+"""
 
 import math
 import secrets
@@ -49,9 +55,9 @@ class _Halted(Exception):
 
 
 class Owner:
-    """Begins the run, or continues it from its folder, in a log that `continuation.py` has found usable.
+    """Begins the run, or continues it from its folder. `continuation.py` has already checked that the hub's log fits that folder.
 
-    Threads: the main thread calls :meth:`run`, and alone touches the server's state. Background threads move pieces, upload
+    Threads: the main thread calls :meth:`run`, and alone touches the server's state. Background threads transfer payloads, upload
     copies of the model as snapshots, and delete old objects.
     """
 
@@ -62,7 +68,7 @@ class Owner:
         self._routes, self._states = StreamPools(self._connection), States(folder.checkpoints)
         self._announcer, self._site_list = RoundAnnouncer(run_state, None), SiteList(run_state)
         self._kept_model = KeptModel(folder.weights, self._module_at)
-        self._authors: dict[int, int] = {}  # the worker that each client was when it last counted
+        self._authors: dict[int, int] = {}  # by client: the worker that sent its last reply that counted
         self._late: set[int] = set()  # the workers that have missed their last deadline
         self._served: set[int] = set()  # the notices that have asked for a snapshot
         run_state.is_far_behind = lambda: False
@@ -70,6 +76,7 @@ class Owner:
     def run(self) -> bool:
         """Returns whether all rounds were made. Raises ``Cancelled`` if the connection is given up."""
         run_state = self._run_state
+        # The number of this notice identifies this process, in records and in saved states.
         self._number = run_state.post("coordinates", text=socket.gethostname())
         self._calls = self._connection.first_free("call/", 0)
         record = run_state.newest
@@ -101,7 +108,10 @@ class Owner:
     # --- before the first round --------------------------------------------------------------------------------------
 
     def _await_founders(self, metadata: Mapping[str, Any]) -> SiteOffer | None:
-        """Waits for the founders, unless an earlier process has. Returns their most common task; None if stopped."""
+        """Waits for the first sites, unless an earlier process has. Returns None if the run is stopped meanwhile.
+
+        Each site describes its task in an *offer*. The most common offer is returned, and decides the model.
+        """
         connection, site_list = self._connection, self._site_list
         if not metadata:
             return site_list.await_founders(self._section.clients)
@@ -112,7 +122,8 @@ class Owner:
             )
         if "offer" in metadata:
             return SiteOffer.decode(metadata["offer"].encode())
-        first_log = Connection(connection.store, connection.timeouts)  # version 0.2 has kept the task only there
+        # A fresh connection reads the run's first log. Version 0.2 has kept the task only there.
+        first_log = Connection(connection.store, connection.timeouts)
         return ModelSpec.decode(data).offer if (data := first_log.get("model")) else site_list.await_founders(1)
 
     def _names_in_the_records(self) -> list[str]:
@@ -123,7 +134,7 @@ class Owner:
 
     def _set_up(self, offer: SiteOffer, version: StateVersion | None) -> None:
         self._offer, task = offer, offer.as_task()
-        self._units = task.units_per_sample
+        self._units = task.units_per_sample  # converts samples to the tokens that a record counts
         with users_mistakes():
             self._module = first_model(self._config, task)
             self._flat = FlatParameters(self._module, alignment=1)
@@ -131,7 +142,7 @@ class Owner:
         self._server = server = Server(self._config, self._flat.x[0].clone())
         self._format = ReplyFormat(self._section, server.x)
         if version is None:
-            self._save(StateVersion(0, self._number), self._site_list.names, log="")
+            self._save(StateVersion(0, self._number), self._site_list.names, log="")  # no log has a round yet
         else:
             vectors, metadata = self._states.load(version)
             with users_mistakes(f"the state in {self._states.folder} is not of this model: "):
@@ -152,12 +163,12 @@ class Owner:
         })  # fmt: skip
 
     def _check_hub_space(self) -> None:
-        """Checks that the run fits on the hub. A round's replies and the oldest kept mean go only once its mean is uploaded."""
+        """Checks that the run fits on the hub. A round's replies and the oldest mean stay until the new mean is uploaded."""
         server, cohort, rounds = self._server, self._section.cohort_size, self._section.rounds - self._server.round
         if rounds <= 0 or self._site_list.is_to_stop:
             return
         stored, means = partial(disk_space.stored_bytes, self._connection), min(self._kept_rounds + 1, rounds)
-        mean = stored(server.downlink.payload_bytes(server.held))
+        mean = stored(server.downlink.payload_bytes(server.held))  # `held`: the server's vectors, as the sites have them
         at_the_end = min(self._kept_rounds, rounds) * mean + stored(server.x.nbytes)
 
         def need(reply_bytes: int) -> int:
@@ -288,7 +299,7 @@ class Owner:
         by_client = {self._site_list.client_of(worker): each for worker, each in answers.items()}
         refused = server.take({client: by_client[client] for client in cohort if client in by_client}, cohort)
         self._authors |= {client: worker for worker in answers if (client := self._site_list.client_of(worker)) in server.used}
-        if server.sound is not None:
+        if server.sound is not None:  # the model before this step, unless its losses were too high
             self._kept_model.note(server.sound)
         self._run_writer.note_round(server.round, list(server.used), dict(enumerate(self._site_list.names)), asked=cohort)
         return {
@@ -316,7 +327,11 @@ class Owner:
         return mean
 
     def _publish_the_result(self) -> None:
-        """Uploads the final model. On a full hub, it waits only if the sites' copy is compressed, and so is not the result."""
+        """Uploads the final model.
+
+        If the hub is full, the upload is given up, because the sites hold that model already. With a compressed downlink they
+        hold only an approximation, so the upload waits for space.
+        """
         server, run_state, folder = self._server, self._run_state, f"result/{self._server.round}/"
         self._kept_model.note(server.x)
         self._kept_model.write()
@@ -348,8 +363,9 @@ class Owner:
             members,
             absent,
             number + 1 - self._kept_rounds,
-            author=None,
+            author=None,  # a coordinator writes this record, not a worker
             time=self._connection.clock.wall(),
+            # `order` is a request to the coordinator, and never enters a record.
             contributions=tuple(heads[worker].model_copy(update={"order": None}) for worker in sorted(heads.keys() - reasons)),
             mean=mean,
             coordinator=self._number,
@@ -370,7 +386,7 @@ class Owner:
         return kept * (rules.LOADING_FACTOR if self._served else 1)
 
     def _save(self, version: StateVersion, present: Sequence[str], log: str) -> None:
-        """Stores all that the run needs to go on without its hub. ``log`` identifies the log that has this round."""
+        """Stores all that the run needs to go on without its hub. ``log`` is ``RunSpec.place`` of the log that has this round."""
         vectors, metadata = self._server.saved()
         more = {
             "sites": self._site_list.names,
@@ -381,7 +397,7 @@ class Owner:
         self._states.save(version, vectors, metadata | more | {"log": log})
 
     def _commit(self, previous: Record, full: Record) -> Record:
-        """Stores the server's state, and then the record that commits it."""
+        """Stores the server's state, and then the record that commits it. ``full`` still has the sites' private metrics."""
         connection, version = self._connection, StateVersion(full.number, self._number)
         self._save(version, [self._site_list.name_of(worker) for worker in full.members], self._run_state.spec.place)
         record = private_metrics.set_apart(connection, full)
