@@ -109,8 +109,8 @@ class PayloadAverager:
         try:
             message = self._rows([payload])[0]
             return norm_without_work(self._norm_of, message) if self._spec.has_work else self._norm_of(message)
-        except IndexError:  # a damaged sparse payload has an index beyond its vector; with a NaN norm, the guards leave it out
-            return math.nan
+        except (IndexError, RuntimeError):  # a damaged sparse payload has an index beyond its vector
+            return math.nan  # so the guards leave it out
 
     def _norm_of(self, message: Tensor) -> float:
         if self._compressors is None:

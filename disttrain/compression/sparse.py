@@ -289,6 +289,6 @@ def decode_places(coded: Tensor, k: int, d: int) -> Tensor:
     lows, highs = unpack(coded, sum(sizes), 1).split(sizes, dim=-1)
     number = torch.where(highs > 0, highs.cumsum(-1) - 1, k)  # of the entry whose bit this is; k: of none
     bits = torch.arange(sizes[1], device=coded.device).expand_as(number)
-    places = number.new_empty(*number.shape[:-1], k + 1).scatter_(-1, number, bits)[..., :k]
+    places = number.new_zeros(*number.shape[:-1], k + 1).scatter_(-1, number, bits)[..., :k]
     places = (places - torch.arange(k, device=coded.device)) << low
     return places.add_((lows.unflatten(-1, (k, low)).long() << torch.arange(low, device=coded.device)).sum(-1))

@@ -154,6 +154,7 @@ class MemberProcesses(SimulatedMembers):
     """
 
     processes: tuple[Any, ...] = ()
+    _closed_pipes = 0
 
     def wait_for_round(self) -> float:
         started = time.monotonic()
@@ -162,7 +163,9 @@ class MemberProcesses(SimulatedMembers):
         while self._begun.round <= self.round:
             if (event := self._inbox.get()) is not None:
                 self.note(event)
-            elif not any(process.is_alive() for process in self.processes):
+                continue
+            self._closed_pipes += 1  # a process may still count as alive for a moment
+            if self._closed_pipes == len(self.processes):
                 raise EngineFailed("all members are lost")
         if self.round + 1 == self.config.rounds:
             for process in self.processes:

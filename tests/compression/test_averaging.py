@@ -91,3 +91,13 @@ def test_a_mean_has_four_bits_or_as_many_as_the_payloads_and_a_users_compressor_
 
     assert [compressor_of_mean(each).name for each in COMPRESSORS] == ["low_bit", "low_bit", "int8", "int8", "low_bit", "cast"]
     assert codec_spec_for(Own(), SIZES, torch.float32) is None
+
+
+@given(st.randoms(use_true_random=False))
+def test_a_damaged_sparse_payload_has_a_norm_or_is_left_out(random):
+    compressor = TopK(ratio=0.1)
+    averager, _ = averager_for(compressor)
+    payload = bytes(random.choice((0, 255, 37)) for _ in range(8))
+    damaged = (payload * 1000)[: len(encoded(compressor, torch.ones(sum(SIZES))))]
+    if math.isfinite(averager.norm_of(damaged)):
+        assert averager.mean([damaged])[0]

@@ -83,11 +83,12 @@ def test_a_damaged_checkpoint_of_the_first_release_is_named(copy_of):
     assert "shared.safetensors is damaged" in store.fault(13)
 
 
-def test_a_stored_config_has_its_version_and_that_of_a_later_release_is_refused(tmp_path):
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_stored_config_has_its_version_and_that_of_a_later_release_is_refused(tmp_path, newline):
     file = tmp_path / "config.yaml"
     stamp, *settings = dump(RunConfig()).splitlines()
     assert stamp == f"# written by disttrain {disttrain.__version__}, format {versions.CONFIG.version}"
-    file.write_text("\n".join(["# a remark", "# written by disttrain 7.1.0, format 99", *settings, "a_new_section: {}"]))
+    file.write_text(newline.join(["# a remark", "# written by disttrain 7.1.0, format 99", *settings, "a_new_section: {}"]))
     with pytest.raises(UserError, match=REFUSED):
         load_config(file)
 

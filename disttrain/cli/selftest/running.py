@@ -94,7 +94,7 @@ def _result(name: str, check: Check, device: str) -> CheckResult:
         if all(code == 0 for code in codes):
             return CheckResult(name, "ok", time.perf_counter() - start, _last_lines(folder / "0.out", 1))
         how = f"worker {failed[0]} ended with code {codes[failed[0]]}" if failed else f"no end within {TIMEOUT_SECONDS:.0f} s"
-        stderr_tail = _last_lines(folder / f"{failed[0] if failed else 0}.err", LAST_LINES)
+        stderr_tail = _last_lines(folder / f"{failed[0] if failed else codes.index(None)}.err", LAST_LINES)
         return CheckResult(name, "FAILED", time.perf_counter() - start, f"{how}\n{stderr_tail}".strip())
 
 

@@ -58,7 +58,7 @@ class SiteDiverged(RuntimeError):
 class ElasticMember(Participant):
     """The worker that ``attached`` trains, as a member of the run in ``world``.
 
-    Threads, between which this class has no lock:
+    Threads, of which only :meth:`leave` takes a lock:
 
     - The lane's jobs call :meth:`note_record` and :meth:`take_back`, and read :attr:`is_leaving`.
     - :meth:`watch_stop_requests` starts a thread that polls for a stop request. That thread reads :attr:`is_leaving`, sets
@@ -77,7 +77,7 @@ class ElasticMember(Participant):
         self._bill = BucketBill(attached.strategy, world)  # reports the daily use of a bucket
         self._rounds_file: RoundsFile | None = None
         self._steps_since_order = 0  # since a record has ordered a snapshot from this worker
-        self._has_left = threading.Event()
+        self._has_left, self._leaving = threading.Event(), threading.RLock()
         self._stop_requested: Callable[[], bool] = lambda: False
         self._stops_all = False
         self._timeline: TimelineFile | None = None
@@ -340,8 +340,10 @@ class ElasticMember(Participant):
         self.fail(rules.UNSOUND)
 
     def leave(self, kind: Literal["gone", "done", "halt"], reason: str = "") -> None:
-        """Posts a notice for the other workers, and gives up the connection. Later calls do nothing."""
-        if not self._has_left.is_set():
+        """Posts a notice for the other workers, and gives up the connection. Later calls only wait for that."""
+        with self._leaving:
+            if self._has_left.is_set():
+                return
             self._has_left.set()
             self.log.run_state.post_briefly(kind, self.log.worker, reason)
             self.log.connection.give_up("this worker was asked to stop" if self._stop_requested() else "this worker has left")

@@ -147,7 +147,7 @@ def serve(
     _keep_the_heap_small()
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stop.set())
+        signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # this thread may hold the event's lock
     listen = join_host(host, DEFAULT_PORT if port is None else port)
     with OwnHub(listen, folder, Limits(disk_bytes=max_disk_bytes), behind) as hub:
         logger.info(f"the hub listens on {join_host(host, hub.port)}, and keeps at most {max_disk_bytes / 1e9:g} GB in {folder}")

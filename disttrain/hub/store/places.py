@@ -60,7 +60,7 @@ def join_host(host: str, port: int | None) -> str:
 
 
 def is_loopback(host: str | None) -> bool:
-    return host is not None and (host.startswith("127.") or host in ("localhost", "::1"))
+    return host is not None and (bool(re.fullmatch(r"127(\.[0-9]+)+", host)) or host in ("localhost", "::1"))
 
 
 def _is_ipv6(text: str) -> bool:

@@ -306,6 +306,8 @@ def _columnar_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow
         num_rows, batches = (_parquet_batches if kind == "parquet" else _arrow_batches)(library, path, only)
         for number, values in enumerate(chain.from_iterable(batches), 1):
             yield FileRow(f"{path}, row {number}", values, number, size * number // num_rows, pads_objects=True)
+    except MemoryError:
+        raise
     except Exception as error:  # the libraries' errors have no common base class
         raise ValueError(f"{path} is damaged: {error}") from None
 

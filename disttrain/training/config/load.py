@@ -44,7 +44,7 @@ M = TypeVar("M", bound=Config)
 COMMAND_LINE = Origin("command line")
 DEFAULT = Origin("default")
 STAMP = "# written by disttrain {release}, format {format}\n"
-STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\n")
+STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\r?\n")
 UNSTAMPED = {"imports", "federated", "checkpoint", "recording", "run", "launch"}
 """The sections by which a stored config from before 0.2.0 is recognised. It has no stamp. Users' files rarely have all six."""
 

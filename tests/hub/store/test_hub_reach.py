@@ -23,7 +23,7 @@ from disttrain.hub.store import base as store_base
 from disttrain.hub.store.base import Damaged, NobodyListens, Refused, Unreachable
 from disttrain.hub.store.hub_requests import HUB_HEADER
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
-from disttrain.hub.store.places import HubPlace
+from disttrain.hub.store.places import HubPlace, is_loopback
 from disttrain.hub.store.secret import Secret
 from tests.hub.store.canned import canned
 from tests.hub.store.relay import Relay, loopback_certificate
@@ -284,3 +284,7 @@ def test_eight_workers_exchange_rounds_through_one_hub_without_a_failed_request(
     work = partial(three_rounds, new_line(hub.address), new_spec(8))
     with ProcessPoolExecutor(8, multiprocessing.get_context("spawn")) as pool:
         assert list(pool.map(work, range(8))) == [([True] * 3, 0)] * 8
+
+
+def test_a_name_that_begins_like_the_loopback_is_another_host():
+    assert [is_loopback(host) for host in ("127.0.0.1", "localhost", "127.example.com")] == [True, True, False]
