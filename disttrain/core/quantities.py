@@ -114,8 +114,8 @@ def _bits_in(prefix: str, what: str, per_second: str) -> int | None:
         return 1
     if what.lower().startswith("byte") or (what == "B" and per_second.startswith("/")):
         return 8
-    is_careful = prefix.isupper() or prefix == "k"  # to tc(8), mbps is megabytes; to most people, it is megabits
-    return 1 if what == "b" and per_second and is_careful else None
+    has_si_case = prefix.isupper() or prefix == "k"  # Mbps is megabits. But to tc(8), mbps is megabytes
+    return 1 if what == "b" and per_second and has_si_case else None
 
 
 def _split(text: str, expected: str) -> tuple[Decimal, str]:

@@ -57,10 +57,14 @@ def join(
     name: str | None = None,
     also_alone: bool = False,
 ) -> int:
-    """Joins the run of the join line ``text``, and trains until this host's part ends. Returns the exit code."""
+    """Joins the run of the join line ``text``, and trains until this host's part ends. Returns the exit code.
+
+    ``workers`` is the number of processes. With ``also_alone``, a federated site afterwards trains by itself too, for comparison.
+    """
     line = JoinLine.parse(text)
+    # only_reads forbids no writes. It lets a run of an earlier protocol be opened, so the version is checked afterwards.
     with TemporaryDirectory() as temporary, closing(open_run_state(line, Timeouts.stuck, only_reads=True)) as run_state:
-        if not is_federated(run_state.spec.config):  # a federated run outlives the protocol with which it began
+        if not is_federated(run_state.spec.config):  # `federated.take_part` has a check of its own
             check_protocol(run_state.spec)
         if not run_state.spec.config:
             raise UserError("every site of this run has a script of its own: pass the line to yours, as join=LINE")
@@ -119,7 +123,8 @@ class JoinedHost:
     """The launcher of a host that has joined an elastic run. It supervises the host's workers, and handles restarts and failover.
 
     All methods run in the main thread, while the threads of ``RunState`` follow the hub. ``path`` and ``overrides`` give the
-    workers' config. ``stack`` closes the standby hub, if this host opens one.
+    workers' config. ``stack`` closes the standby hub, if this host opens one. ``workers`` counts processes, which under FSDP are
+    one worker. ``_stop`` is true once a signal has asked this host to leave.
     """
 
     def __init__(
@@ -144,9 +149,9 @@ class JoinedHost:
     def take_part(self, line: JoinLine, run_state: RunState) -> Ending:
         """Runs this host's workers. When they have ended, restarts the run or follows it to a new host if necessary."""
         ending = self._work(line, run_state)
-        if not self._stop and not ending.final and self._restarts:
+        if not self._stop and not ending.final and self._restarts:  # a failure that a restart may cure
             return self._restart(ending, line, run_state)
-        if (
+        if (  # another host has restarted the run
             not self._stop
             and _may_be_superseded(ending, run_state)
             and has_begun_again(run_state, run_state.connection.timeouts.heartbeat)
@@ -154,7 +159,7 @@ class JoinedHost:
             return self._join_again(line, run_state)
         if self._stop and ending.code == STOPPED:
             return Ending(STOPPED, "this host has left the run")
-        if ending.code != STOPPED:
+        if ending.code != STOPPED:  # finished, or failed for good
             return ending
         if not run_state.is_abandoned:
             return Ending(STOPPED, "the run was stopped from elsewhere, and saved" if run_state.is_over else "")
@@ -176,14 +181,15 @@ class JoinedHost:
             numbers = [entering.enrol(run_state, claim, name, place) for name in claim.of_workers(self._workers)]
             self._register_as_standby(line, run_state, place)
         delete_failure_reports(self._folder.path)
-        others_here = run_state.spec.founders if is_loopback(line.host) else 0
+        others_here = run_state.spec.founders if is_loopback(line.host) else 0  # workers that share this machine's cores
         command = [*WORKER, str(self._path), *self._overrides]
-        processes = self._processes * self._is_sharded
+        processes = self._processes * self._is_sharded  # of one sharded worker; 0 without sharding
         pool = WorkerPool(command, self._folder.path, run_state, line, numbers, self._restarts, others_here, processes)
         ending = supervise(pool.processes, self._stop, self._folder.path, pool.watch)
         self._restarts = pool.restarts
         self._successor = self._agree_on_a_successor(run_state) if ending.code == STOPPED and not self._stop else None
-        pool.report_ended_workers()  # last, because the first host's failover hub ends once all workers are reported
+        # This comes last: a dead launcher's hub is served on (`failover.py`) only until all workers are reported as ended.
+        pool.report_ended_workers()
         return ending
 
     # --- when no worker has the run's state -----------------------------------------------------------------------
@@ -236,11 +242,12 @@ class JoinedHost:
             if not run_state.is_abandoned:
                 return None
             standbys, own = _standby_lines(run_state), self._own_line and self._own_line.text()
-            claims = own in standbys and self._folder.holds_checkpoints()
-            for _ in range(standbys.index(own) if own and claims else len(standbys)):
+            is_candidate = own in standbys and self._folder.holds_checkpoints()
+            # A candidate waits one turn for each earlier standby. Any other host waits one turn for every standby.
+            for _ in range(standbys.index(own) if own and is_candidate else len(standbys)):
                 if found := connection.get("successor", TURN_SECONDS):
                     return JoinLine.parse(found.decode())
-            if own and claims:
+            if own and is_candidate:
                 connection.create("successor", own.encode())
                 return JoinLine.parse(connection.await_object("successor").decode())
         return None
@@ -274,9 +281,9 @@ class JoinedHost:
         overrides = resuming([*kept, f"training.batch_size={batch_size}"])
         command, config = [*WORKER, str(self._path), *overrides], load_config(self._path, overrides).config
         options = ElasticOptions(least=run_state.spec.least, hub=line.text() if is_same_line else None, name=self._name)
-        failed, stop = run_state if is_same_line else None, StopRequest().listen()
+        failed_attempt, stop = run_state if is_same_line else None, StopRequest().listen()
         try:
-            return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop, failed)
+            return lead(line, command, self._folder.path, config, self._processes, options, self._restarts, stop, failed_attempt)
         finally:
             self._stop.listen()
 

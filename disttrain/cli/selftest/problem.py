@@ -1,4 +1,4 @@
-"""The small problem on which the checks train, and the comparison of their results."""
+"""The small problem on which the checks train, the comparison of their results, and a temporary hub for them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +13,11 @@ from disttrain.hub.store.joining import OwnHub, new_line, open_store
 
 WIDTH, STEPS = 32, 48
 LOSS_TOLERANCE = 0.1
-"""The relative tolerance for losses. Weights cannot be compared: sign compression and AdamW amplify rounding errors quickly."""
+"""The relative tolerance for losses.
+
+Separate runs on two devices are compared by their losses if they use sign compression or AdamW. These amplify rounding errors
+quickly, so the weights differ.
+"""
 
 
 class Mismatch(Exception):

@@ -33,8 +33,9 @@ class DDPSwitches:
     step.
 
     Attributes:
-        may_repeat_passes: whether a single worker may make a forward pass again, as our loops do if memory runs out. Buffers are
-            then broadcast only after an exchange of gradients, and not after every forward pass that prepares one.
+        may_repeat_passes: whether one worker may repeat a forward pass without the others, as our loops do if memory runs out.
+            Buffers are then broadcast only after an exchange of gradients, and not after every forward pass that had gradient
+            sync on. `driver/stepping.py` sets it for a DDP that we have built.
     """
 
     may_repeat_passes = False
@@ -44,10 +45,10 @@ class DDPSwitches:
     ) -> None:
         self._ddp, self._strategy, self._hook = ddp, strategy, hook
         self._exchanges = -1  # the hook's count at the last broadcast
-        self._follows_a_pass = False
+        self._last_pass_synced = False
         self._broadcast = BufferBroadcast(ddp, strategy.world, watch)
         ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
-        vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # join() calls it too
+        vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # DDP.join() calls it too
         undo.callback(vars(ddp).pop, "_sync_module_buffers", None)
         undo.callback(setattr, ddp, "broadcast_buffers", False)
         undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
@@ -68,13 +69,13 @@ class DDPSwitches:
                             "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
 
     def _before_forward(self, *_: Any) -> None:
-        """Sets both flags for this pass. A pass under ``no_grad`` broadcasts nothing, because a single worker may make it."""
+        """Sets both flags for this pass. Under ``no_grad`` nothing is broadcast, because the other workers may make no pass."""
         if not self._strategy.gradients_due:
             self._ddp.require_backward_grad_sync = False
         self._ddp.require_forward_param_sync = False
         if self._hook is not None and shares_buffers(self._strategy) and torch.is_grad_enabled():
-            self._ddp.require_forward_param_sync = self._follows_a_pass or self._hook.exchanges != self._exchanges
-            self._follows_a_pass = self._ddp.require_backward_grad_sync and not self.may_repeat_passes
+            self._ddp.require_forward_param_sync = self._last_pass_synced or self._hook.exchanges != self._exchanges
+            self._last_pass_synced = self._ddp.require_backward_grad_sync and not self.may_repeat_passes
 
     def _broadcast_buffers(self, source: int) -> None:
         assert self._hook is not None
@@ -84,7 +85,7 @@ class DDPSwitches:
 
 def shares_buffers(strategy: Strategy) -> bool:
     """Returns whether all workers average the next step's gradients together, and so can broadcast buffers before it too."""
-    return strategy.gradients_due and not rounds_of(strategy).gradient_lanes
+    return strategy.gradients_due and not rounds_of(strategy).gradient_lanes  # with such lanes, each group averages by itself
 
 
 def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> None:

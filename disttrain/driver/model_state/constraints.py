@@ -1,9 +1,9 @@
 """Preserves in the final model the constraints that a script enforces after its steps.
 
-Examples are ``weight.clamp_(…)``, a pruning mask, and rows that the script copies back. The result of a strategy with rounds is
-not the weights of any worker. It has outer steps, the noise of compression, and a last delta from before the script's write. So
-parameters that the script has written to lately end as the exact mean of the workers' own values. That mean lies between their
-values, and so within any bounds that all of them keep.
+Examples are ``weight.clamp_(…)``, a pruning mask, and parts of a matrix that the script restores. The result of a strategy with
+rounds is not the weights of any worker, and may break such a constraint. The outer optimizer and the noise of compression move
+it, and its last delta is from before the script's last write. So parameters that the script has written to lately end as the
+exact mean of the workers' own values. That mean lies between their values, and so within any bounds that all of them keep.
 
 This costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is
 sent.
@@ -28,12 +28,17 @@ BLOCK = 1024
 ROUNDS, LEAST_STEPS = 2, 16
 """A write counts for this many rounds, and at least this many steps.
 
-A mask changes something only after a landing, and a single write long ago is no constraint.
+A write is seen only if it changes a value, which a mask may do only after a landing.
+But a single write long ago is no constraint.
 """
 
 
 class Constraints:
-    """Notices writes to a strategy's vector between the optimizer's steps. Nothing here waits for a GPU before the end."""
+    """Notices writes to a strategy's vector between the optimizer's steps, by checksums.
+
+    It runs in the loop's thread. Only :meth:`written_since_the_step` and :meth:`finish` wait for a GPU, and both are called at
+    the end. It does nothing for a strategy without a ``merge_lane``, the lane over which a strategy computes its final result.
+    """
 
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy
@@ -91,19 +96,23 @@ def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) 
 
     ``held`` has this worker's values of these parameters, concatenated. ``common`` has their values in the strategy's result.
     """
-    mean = lane.start(_sound_mean, lane, held, common).take()
+    mean = lane.start(_mean_without_diverged, lane, held, common).take()
     return zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True)
 
 
-def _sound_mean(lane: World, held: Tensor, common: Tensor) -> Tensor:
-    """Runs on the lane: averages the workers' ``held`` weights, but leaves out a worker that has diverged from ``common``."""
+def _mean_without_diverged(lane: World, held: Tensor, common: Tensor) -> Tensor:
+    """Runs on the lane: averages the workers' ``held`` weights, in a sharded worker by the leader alone (``once``).
+
+    In an elastic run, the guards leave out weights that are not finite, or whose norm is far above that of ``common``.
+    """
     update = Update(steps=0, scale=scale_of(length_of(common), common.numel()), leeway=1.0)
     return lane.once(lambda world: guarded_mean(world, held, Header(NO_FRAGMENT, update=update), otherwise=common))
 
 
 def block_sums(x: Tensor) -> Tensor:
     """Sums the bits of ``x [1, d]`` in blocks, as integers that may overflow: int32 ``[⌈d / BLOCK⌉]``."""
-    bits = x[0].view(torch.int32)  # the sum would first copy narrower integers; an aligned vector has whole pairs of 16 bits
+    # Viewed as int16, the entries would be copied to a wider type for the sum. Padding makes d even, so they fit into int32.
+    bits = x[0].view(torch.int32)
     width = BLOCK * len(bits) // x.shape[1]
     whole = len(bits) - len(bits) % width
     sums = bits[:whole].view(-1, width).sum(1, dtype=torch.int32)

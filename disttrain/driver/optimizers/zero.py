@@ -1,4 +1,6 @@
-"""ZeRO-1 inside a replica group: members have the same gradients, and each keeps and steps a part of the optimizer's state.
+"""ZeRO-1 inside a replica group: each member keeps and steps a part of the optimizer's state.
+
+A *replica group* is some workers that average their gradients in every step. In this file, the *members* are these workers.
 
 "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models" (arXiv 1910.02054), stage 1, by torch's
 ``ZeroRedundancyOptimizer``, which assigns whole parameters to members. We replace the exchange after its step: it would broadcast
@@ -21,12 +23,12 @@ from disttrain.worlds.torch_world import TorchWorld
 class ZeroOptimizer(ZeroRedundancyOptimizer):  # type: ignore[misc]
     """An optimizer over all parameters whose state is divided among the members of a lane.
 
-    ``optimizer`` must treat every parameter separately, and must not have stepped; it is not used any more. No other job may run
-    on ``lane`` during a step.
+    ``optimizer`` must treat every parameter separately, and must not have stepped; only its class and settings are taken over.
+    A step uses ``lane`` directly from the training loop's thread, so no job may run on that lane meanwhile.
     """
 
     def __init__(self, optimizer: Optimizer, lane: TorchWorld) -> None:
-        refuse_closures(optimizer)
+        refuse_closures(optimizer)  # raises for a class such as LBFGS
         self._lane, kind = lane, type(optimizer)
         accepted = signature(kind).parameters
         defaults = {key: value for key, value in optimizer.defaults.items() if key in accepted}
@@ -46,13 +48,13 @@ class ZeroOptimizer(ZeroRedundancyOptimizer):  # type: ignore[misc]
         """Sends every member's new parameters to all members, in one gather."""
         everybodys = self._partition_parameters()  # type: ignore[attr-defined]
         parts: list[list[Tensor]] = [[p for group in groups for p in group["params"]] for groups in everybodys]
-        width = max(sum(p.numel() for p in part) for part in parts)
+        most_entries = max(sum(p.numel() for p in part) for part in parts)
         own = parts[self._lane.rank]
-        widest = reduce(torch.promote_types, {p.dtype for part in parts for p in part})
-        row = next(p for part in parts for p in part).new_zeros(1, width, dtype=widest)
-        for place, p in zip(_unflatten_dense_tensors(row[0], own), own, strict=True):
-            place.copy_(p)
+        common_dtype = reduce(torch.promote_types, {p.dtype for part in parts for p in part})
+        row = next(p for part in parts for p in part).new_zeros(1, most_entries, dtype=common_dtype)
+        for view, p in zip(_unflatten_dense_tensors(row[0], own), own, strict=True):
+            view.copy_(p)
         for rank, theirs in enumerate(self._lane.gather(row)[0]):
             if rank != self._lane.rank:
-                for place, p in zip(_unflatten_dense_tensors(theirs, parts[rank]), parts[rank], strict=True):
-                    p.copy_(place)
+                for view, p in zip(_unflatten_dense_tensors(theirs, parts[rank]), parts[rank], strict=True):
+                    p.copy_(view)

@@ -10,14 +10,17 @@
              up: Δ_i = y_K − x
     server:  x ← x + η_s · mean of the miners' Δ_i, if there is any;  ḡ ← ḡ + (1/N) Σ (v_i' − v_i)
 
-Both words are the paper's; this anchor is not the glossary's. A round's anchors count from the next round on. If all clients
-anchor, x does not move. With K = 1 and all clients, alternating rounds of anchors and of miners are large-batch gradient descent.
+Here each v_i is kept with its client's state, and the server keeps only ḡ.
 
-*Constant*: every client tosses a coin in every round. *Sequential* (algorithm 1 with p ∈ {0, 1}): all anchor in every
-``period``-th round, and mine in the others. p = 0 would never renew ḡ, and diverges; p = 1 never moves.
+Both words are the paper's; this anchor is not the glossary's. Miners get a round's new gradients in the next round's ḡ. If all
+clients anchor, x does not move. With K = 1 and all clients, alternating rounds of anchors and of miners are large-batch gradient
+descent.
+
+*Constant*: in every round, each client anchors with probability p. *Sequential* (algorithm 1 with p ∈ {0, 1}): all anchor in
+every ``period``-th round, and mine in the others. p = 0 would never renew ḡ, and diverges; p = 1 never moves.
 
 In round 0, all N clients anchor, because the paper starts from v_i = ∇f_i(x_0). It costs a large batch and d floats of each
-client, and is counted. A client that does not answer leaves its cache as it was.
+client, which the run's totals include. In later rounds, a client that does not answer leaves its cache as it was.
 
 ``clip_norm`` clips the step, y ← y − η_l clip(g), as in SPIDER (arXiv 1807.01695), not the gradients of which g is made:
 differences of clipped gradients would neither bound g nor estimate ∇f. Over noisy links the caches are what the server has
@@ -42,7 +45,7 @@ class _AnchorsAndMiners(AlgorithmConfig):
     server_vectors: ClassVar = ("mean_cache",)
     sent: ClassVar = ("x", "mean_cache")
     replied: ClassVar = ("change", "delta")
-    meets_everybody: ClassVar = True
+    meets_everybody: ClassVar = True  # round 0 asks all clients, and waits for each
     large_batches: ClassVar = True
 
     def anchors(self, plan: Plan, clients: Tensor) -> Tensor:
@@ -67,8 +70,8 @@ class _AnchorsAndMiners(AlgorithmConfig):
     def aggregate(self, server: Vectors, replies: Replies, plan: Plan) -> Vectors:
         x, delta = server["x"], replies["delta"]
         return {
-            "x": x + self.server_lr * delta.mean if delta.weight else x,
-            "mean_cache": server["mean_cache"] + replies["change"].vector / plan.num_clients,
+            "x": x + self.server_lr * delta.mean if delta.weight else x,  # weight 0: no miner has answered
+            "mean_cache": server["mean_cache"] + replies["change"].vector / plan.num_clients,  # .vector is the replies' sum
         }
 
 

@@ -1,15 +1,17 @@
-"""RERCE-Fed: consensus by ADMM over noisy links, without dual variables.
+"""RERCE-Fed: consensus by ADMM over noisy links, in which no dual variable is sent.
 
-"Noise-Robust and Resource-Efficient ADMM-based Federated Learning" (arXiv 2409.13451). Two consecutive steps of ADMM for
-min Σ f_k(x_k) with all x_k = z, subtracted, eliminate the duals, and with them one of two noisy vectors that are sent::
+"Noise-Robust and Resource-Efficient ADMM-based Federated Learning" (arXiv 2409.13451). ADMM solves min Σ f_k(x_k) with all
+x_k = z, where x_k is client k's model and z the server's. Subtracting two consecutive steps of it eliminates the dual variables,
+and so one of the two noisy vectors that are sent. Below, z⁻ is the previous z, and right of an arrow x_k is the old value::
 
     round 0, all clients:  x_k ← argmin f_k(x) + ρ/2 ‖x − x_0‖²;   z⁻ = x_0
     down: s
     client:  x_k ← argmin f_k(x) − ⟨∇f_k(x_k), x⟩ + ρ/2 ‖x − s‖²;     up: x_k
     server:  z ← mean over the clients that answered;   s ← 2 z − z⁻
 
-For least squares that is the paper's x_k ← (I − ρB_k) x_k + ρB_k s with B_k = (H_kᵀW_kH_k + ρI)⁻¹: see
-``simulations/papers/exact_admm.py``. Here any loss is minimised inexactly, with a dual variable g_k in the place of ∇f_k(x_k)::
+For least squares that is the paper's x_k ← (I − ρB_k) x_k + ρB_k s with B_k = (H_kᵀW_kH_k + ρI)⁻¹, for a client's data H_k and
+its weights W_k: see ``simulations/papers/exact_admm.py``. Here any loss is minimised inexactly. Each client then keeps a dual
+variable g_k, which it never sends, in the place of ∇f_k(x_k)::
 
     y ← s;   K times:  y ← y − η_l (∇f_k(y; ξ) − g_k + ρ (y − s));      x_k ← y;   g_k ← g_k − ρ (x_k − s),  at first 0
 
@@ -24,11 +26,13 @@ it has received. For such a client, the server uses the last vector that it has 
     client:  x⁻ ← x_k;   x_k as above, with s = w;     up: s_k = 2 x_k − x⁻
     server:  w ← (1/N) Σ over all N of the last s_k
 
-With all clients, both variants are dual ADMM. Here a client makes its missed updates when it is next asked, with the same result.
+With all clients, both variants equal ADMM with dual variables. Here a client makes its missed updates when it is next asked, with
+the same result.
 
-Beware of few participants. In closed form, any x that all clients share is a fixed point, whether or not it minimises anything.
-Σ B_k⁻¹ x_k − ρ N z⁻ picks the minimum; rounds with all clients conserve it. Other rounds, and noise, let it drift, as they do
-Σ g_k. The drift is small where ρ is small against the curvature of f_k, the paper's setting, and not otherwise.
+With few participants or with noise, keep ρ small against the curvature of f_k, as the paper does. The reason: in the update for
+least squares, any x that all clients share is a fixed point, whether or not it minimises anything. The value of
+Σ B_k⁻¹ x_k − ρ N z⁻ decides which one is reached, and round 0 sets it to that of the minimum. Rounds with all clients conserve
+that value. Other rounds, and noise, let it drift, as they do Σ g_k. The drift is small only if ρ is.
 """
 
 from dataclasses import replace
@@ -51,7 +55,7 @@ class RERCE(AlgorithmConfig):
     client_vectors: ClassVar[tuple[str, ...]] = ("dual",)
     sent: ClassVar[tuple[str, ...]] = ("s",)
     replied: ClassVar = ("model",)
-    meets_everybody: ClassVar = True
+    meets_everybody: ClassVar = True  # round 0 asks all clients, and waits for each
 
     def init(self, x: Tensor) -> Vectors:
         return {"x": x.clone(), "s": x.clone()}
@@ -76,7 +80,7 @@ class ContinualRERCE(RERCE):
     """RERCE whose clients continue to compute while they are not asked (arXiv 2409.13451)."""
 
     name: Literal["rerce_continual"] = "rerce_continual"  # type: ignore[assignment]
-    client_vectors: ClassVar[tuple[str, ...]] = ("model", "dual", "heard", "memory")
+    client_vectors: ClassVar[tuple[str, ...]] = ("model", "dual", "heard", "memory")  # x_k, g_k, the last w, the last s_k
     sent: ClassVar[tuple[str, ...]] = ("x",)
     replied: ClassVar = ("change",)
 
@@ -87,25 +91,25 @@ class ContinualRERCE(RERCE):
         return {"x": x.clone(), "mean_memory": torch.zeros_like(x)}
 
     def client(self, message: Vectors, state: Vectors, work: Work) -> tuple[Reply, Vectors]:
-        w, number = message["x"], work.plan.round
-        before = {**state, "model": w} if number == 0 else self.caught_up(state, work)
+        w, round_number = message["x"], work.plan.round
+        before = {**state, "model": w} if round_number == 0 else self.caught_up(state, work)
         model, moved = self.move(before, w, work)
         sent = work.send(2 * model - before["model"])
         change = replace(sent, values=sent.values - state["memory"])  # the server's mean holds the old vectors
-        rounds = torch.full_like(state["rounds"], number + 1)
+        rounds = torch.full_like(state["rounds"], round_number + 1)
         return {"change": change}, {**moved, "model": model, "heard": w, "memory": sent.values, "rounds": rounds}
 
     def caught_up(self, state: Vectors, work: Work) -> dict[str, Tensor]:
         """Returns the clients' vectors ``[L, d]`` after making the updates of the rounds in which they were not asked."""
         state, received, missed = dict(state), state["heard"], work.plan.round - state["rounds"][:, 0]
         state |= {name: state[name].clone() for name in ("model", "dual")}
-        for number in range(int(missed.max())):
-            late = missed > number
-            own = {name: each[late] for name, each in state.items()}
-            state["model"][late], moved = self.move(own, received[late], work.among(late), number + 1)
-            state["dual"][late] = moved["dual"]
+        for replay in range(int(missed.max())):
+            behind = missed > replay
+            own = {name: each[behind] for name, each in state.items()}
+            state["model"][behind], moved = self.move(own, received[behind], work.among(behind), replay + 1)
+            state["dual"][behind] = moved["dual"]
         return state
 
     def aggregate(self, server: Vectors, replies: Replies, plan: Plan) -> Vectors:
-        mean = server["mean_memory"] + replies["change"].vector / plan.num_clients
+        mean = server["mean_memory"] + replies["change"].vector / plan.num_clients  # .vector is the replies' sum
         return {"x": mean.clone(), "mean_memory": mean}  # two tensors, for a checkpoint holds no aliases

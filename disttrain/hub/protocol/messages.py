@@ -3,22 +3,22 @@
 ::
 
     terms                       RunTerms       what `disttrain new-run` was told, for whoever starts the run
-    attempt/K                   empty          K grows: the log has ended; all below is in again/K/ from now on
+    attempt/K                   empty          a restart: from now on, the names listed below begin with again/K/
     run                         RunSpec        once, by whoever starts the run
     start/TOPIC                 SharedMetadata the metadata that the first workers have exchanged, for newcomers to compare
     notice/K                    Notice         K = 0, 1, 2, ...: a worker comes, is ready, or has gone
-    summary/J                   Summary        stands for at least the first 32 (J + 1) notices
-    successor                   text           the join line of the heir that continues an abandoned run
+    summary/J                   Summary        stands for at least the first 32 × (J + 1) notices
+    successor                   text           the join line of the standby (``heir``) that continues an abandoned run
     round/R/from/W/head         Contribution   R = 1, 2, 3, ...: worker W's part in round R; then a newline and piece 0
     round/R/from/W/I            bytes          I = 1, 2, 3, ...: piece I of its payload
-    round/R/alive/W/K           Meeting        a heartbeat of worker W while round R stays open; empty if W waits for rounds
+    round/R/alive/W/K           Meeting        a heartbeat of worker W while round R stays open: see ``Meeting``
     round/R/alive/cC/K          empty          a heartbeat of coordinator C, which has the number of its notice
     round/R/mean/C/I            bytes          I = 0, 1, 2, ...: piece I of the mean that coordinator C has made
     recipe/DIGEST               CodecSpec      how a coordinator decodes the payloads whose averaging requests name it
     record/R                    Record         closes round R; a hub keeps only a sample of the old ones
     aside/NAME/from/W/...                      a side-channel exchange: as a round, for numbers that do not enter the model
     agreed/NAME                 Record         closes that exchange
-    snapshot/R/head             SnapshotHead   the state that record R has ordered; R = 0: the one before the first round
+    snapshot/R/head             SnapshotHead   the state that record R has asked for; R = 0: the one before the first round
     snapshot/R/I                bytes          its piece I; deflated if that is shorter
     figures/R-DIGEST            PrivateMetrics in a private run, the sites' metrics that record R leaves out
 
@@ -92,7 +92,7 @@ class RunSpec(WireMessage):
     config: str = ""
     """The YAML that ``disttrain join`` runs; empty if every site has a script of its own."""
     least: PositiveInt = 1
-    """``--min-workers``: no round closes with fewer. Paused workers count, as do those whose snapshot needs the round."""
+    """``--min-workers``: no round closes with fewer. Paused workers count, as do newcomers whose snapshot waits for it."""
     stops: bool = False
     """Whether the run stops once no worker of the first host is left."""
     serves_hub: bool = False
@@ -100,7 +100,7 @@ class RunSpec(WireMessage):
     names: tuple[SiteName, ...] = ()
     """The founders' names as sites."""
     claim: str = ""
-    """The token of the founders' name lock: see ``Notice.claim``."""
+    """The token of the file lock on the founders' name (`hub/site_names.py`): see ``Notice.claim``."""
     start: NonNegativeInt = 0
     """The rounds that a federated run has made in earlier logs. This log's first record has the next number."""
 
@@ -155,7 +155,11 @@ class Summary(WireMessage):
 
 
 class Meeting(WireMessage):
-    """The position of a side-channel exchange: in or after ``step``, and after ``call`` earlier exchanges there."""
+    """The position of a side-channel exchange: in or after ``step``, and after ``call`` earlier exchanges there.
+
+    A worker that trains on while rounds are late sends in its heartbeats the earliest exchange to which it may still come. The
+    others then stop waiting for it in earlier exchanges. All other heartbeats are empty.
+    """
 
     step: NonNegativeInt = 0
     is_after: bool = False
@@ -193,7 +197,7 @@ class Progress(WireMessage):
     is_long: bool = False
     """Whether the delta has the steps of several rounds: see ``strategies/backlog.py``."""
     has_changed: bool = False
-    """Whether the payload does not continue the worker's last one: see ``compression/estimates.py``."""
+    """Whether the worker's work has changed, or it has lost its EF21 or EControl estimate: see ``compression/estimates.py``."""
     may_be_late: bool = False
     """Whether the next delta has this one's work too, if the round closes without it."""
     span: NonNegativeInt = 0
@@ -229,10 +233,14 @@ class AveragingRequest(WireMessage):
     """Asks the coordinator to close a round with a mean, and gives it the settings that only sites know."""
 
     recipe: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")]
-    """The digest of the payload's codec spec. In a private run, it is empty for the timetable's few bytes, which all may see."""
+    """The digest of the payload's codec spec.
+
+    In a private run, it is empty for a tiny payload that is no update. Such a payload is not averaged, and all sites see it.
+    """
     scale: float | None = None
-    """The guards' scale of the weights; None: infinite."""
+    """The norm of the model's weights, with a floor, from which the guards derive their bound; None: infinite."""
     leeway: float = 1.0
+    """A factor that widens that bound."""
     shows_norm: bool = True
     """Whether the guards can measure the payload. Otherwise each sender reports its delta's norm."""
     state_bytes: NonNegativeInt = 0
@@ -246,11 +254,14 @@ class Mean(WireMessage):
     by: NonNegativeInt
     size: NonNegativeInt
     work: tuple[float, ...] | None = None
-    """The contributors' weights, in their order and relative to each other. None: they are equal."""
+    """The contributors' weights in the mean, in their order and relative to each other. None: they are equal."""
     tag: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
-    """In a private run, a random part of its name. Sites must find no mean whose record has lost: two would reveal a delta."""
+    """In a private run, a random part of the mean's name.
+
+    So no site can find a mean whose record has lost the race to close the round. Two means of one round would reveal a delta.
+    """
     effective: float | None = None
-    """In a private run, all that sites learn of the weights: 1 ÷ Σw², rounded. 0 if nobody has worked."""
+    """In a private run, all that sites learn of ``work``: 1 ÷ Σw² of its weights w, rounded. 0 if nobody has worked."""
     is_robust: bool = False
     """Whether it is not the plain mean: see ``compression/robust_means.py``."""
 
@@ -269,7 +280,7 @@ class Contribution(WireMessage):
     order: AveragingRequest | None = None
     """The request to a coordinator. It is only in a head, never in a record."""
     snapshots: tuple[NonNegativeInt, ...] = ()
-    """Only in a head: the snapshot orders that this worker has carried out. The round may wait for the workers that load them."""
+    """Only in a head: the snapshots that this worker has taken, by record. The round may wait for their loaders."""
 
     @property
     def tick(self) -> int:
@@ -337,7 +348,7 @@ class Record(WireMessage):
     lost: dict[int, str] = {}
     """The workers that have lately ceased to be members, with the reason. ``rules.lost`` has them all."""
     late: dict[int, tuple[int, ...]] = {}
-    """The members that have missed deadlines, with the fragments of those rounds. A fragment goes once they have sent it."""
+    """The members that have missed deadlines, each with the fragments that it has missed and not sent since."""
     loading: dict[int, int] = {}
     """The workers that are catching up from a snapshot, with the round that has ordered it."""
     paused: dict[int, int] = {}

@@ -1,7 +1,9 @@
 """``disttrain stop``: asks all sites of a run to save and stop, from any host that has its line.
 
 The request is a notice. The next record names the tick at which all stop, as after Ctrl-C on the first host.
-A full hub lets no round close. There the command halts the run, and each site saves what it has.
+A hub whose disk is full lets no round close. The command then *halts* the run: each site saves what it has, at whatever step.
+
+A run is *over* once a notice ``done`` or ``halt`` has ended it, and *abandoned* if its first host has died with its hub.
 """
 
 import socket
@@ -35,7 +37,7 @@ def stop(store: Store, timeouts: Timeouts | None = None, clock: Clock | None = N
     with store, as_user_errors():
         _check_that_it_has_begun(store)
         with closing(RunState.open(store, timeouts, clock=clock)) as run_state:
-            run_state.connection.speaks = False
+            run_state.connection.speaks = False  # log no outages of the store
             return _stop(run_state)
 
 
@@ -55,30 +57,33 @@ def _stop(run_state: RunState) -> Stopped:
         return Stopped("The run's first host has died. If another continues the run, stop it by the line that it has printed.")
     if run_state.is_over:
         return Stopped(f"The run is over already: it {_how_it_ended(run_state)}.")
-    if _living(run_state):
+    if _not_ended(run_state):
         _ask(run_state)
         if (outage := _wait(run_state)) is not None:
             return outage
+    # Only a private run can have sites that are done (is_ending), and not be over. It ends by a notice of its owner, which the
+    # coordinator may not have posted yet. For such a run, this command has the owner's line.
     if run_state.is_ending and not (run_state.is_over or run_state.is_abandoned or _awaited(run_state)):
-        run_state.post("done")  # only an owner's notice ends a private run, and the coordinator's may not have come yet
+        run_state.post("done")
     if run_state.is_over:
         return Stopped(f"The run {_how_it_ended(run_state)}.{_absent(run_state)}")
-    if _living(run_state):
+    if _not_ended(run_state):  # these have neither stopped nor said that they are gone
         return Stopped(f"No site shows life, and the run is at step {run_state.newest.step:,}. {REQUEST_STAYS}", is_over=False)
     run_state.post("halt")  # or a coordinator would wait for ever
     step = run_state.newest.step
     return Stopped(f"All sites have left the run or failed by step {step:,}, so none has saved now. The run is over.")
 
 
-def _living(run_state: RunState) -> list[int]:
+def _not_ended(run_state: RunState) -> list[int]:
     """Returns the workers that are not known to have ended."""
     ended = run_state.ended
     return [worker for worker in range(len(run_state.site_slots)) if worker not in ended]
 
 
 def _awaited(run_state: RunState) -> list[int]:
+    """Returns the workers that have not ended, and that the run has not given up as lost."""
     lost = run_state.lost_by(run_state.newest)
-    return [worker for worker in _living(run_state) if worker not in lost]
+    return [worker for worker in _not_ended(run_state) if worker not in lost]
 
 
 def _ask(run_state: RunState) -> None:
@@ -93,7 +98,8 @@ def _ask(run_state: RunState) -> None:
 def _wait(run_state: RunState) -> Stopped | None:
     """Waits until the sites have ended, or fall silent. Returns an outcome only if the hub fills up or is lost meanwhile."""
     connection = run_state.connection
-    if run_state.spec.serves_hub:  # that hub ends with the last site, perhaps before its notice has arrived here
+    if run_state.spec.serves_hub:
+        # That hub ends with the last site, perhaps before its notice has arrived here. So wait only briefly if it refuses.
         connection.timeouts = replace(connection.timeouts, refused=connection.timeouts.heartbeat / 4)
     try:
         with disk_space.watching(run_state) as is_stuck:
@@ -131,7 +137,7 @@ def _how_it_ended(run_state: RunState) -> str:
 
 
 def _absent(run_state: RunState) -> str:
-    """Names the sites that have not reached the last step with the others."""
+    """Returns a sentence that counts the sites that have reached the last step, and names the sites that have not."""
     ended, latest = run_state.ended, sites.holders(run_state.site_slots)
     asked = next((number for number, notice in run_state.notices.since(0).items() if notice.kind == "stop"), 0)
     gone = {notice.worker for notice in run_state.notices.since(asked).values() if notice.kind == "gone"}

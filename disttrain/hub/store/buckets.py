@@ -35,7 +35,7 @@ from disttrain.hub.store.places import BucketPlace, FolderPlace
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES, check_size
 from disttrain.hub.store.transport import Response, Transport, printable
 
-_ERROR_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})[<)]")  # the second is obstore's, for one name of a deletion
+_ERROR_CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})[<)]")  # S3's XML, or obstore's text for a key of a bulk delete
 _DENIALS = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError, PermissionError)
 _CHECK_KEYS = "check its name, endpoint and region, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the clock"
 _RENEW_KEYS = (
@@ -51,12 +51,15 @@ _ADVICE = {  # by the codes of permanent errors
     **dict.fromkeys(("ExpiredToken", "TokenRefreshRequired", "InvalidToken", "InvalidTokenId"), _RENEW_KEYS),
     **dict.fromkeys(("InvalidAccessKeyId", "SignatureDoesNotMatch"), _CHECK_KEYS),
 }
-_REQUEST_BYTES = 700  # an estimate of a signed request, and of its answer, for the calls whose sockets are obstore's
-_LISTED_BYTES = 250  # and of one name in a listing
+# Estimates for the requests that obstore sends itself, whose bytes we cannot count.
+_REQUEST_BYTES = 700  # a signed request, or its answer
+_LISTED_BYTES = 250  # one name in a listing
 
 
 class _Obstore(Store):
     """The base of folders and buckets. ``place`` names the store in messages.
+
+    A subclass's ``run`` is the run's public name, which is derived from its secret. Objects come encrypted (`sealing.py`).
 
     Calls run in their callers' threads, without a lock. :meth:`close` sets an event, which wakes the calls that poll.
     """
@@ -135,6 +138,7 @@ class FolderStore(_Obstore):
         self._opened: LocalStore | None = None
 
     def register(self) -> None:
+        """Creates the folder of a new run."""
         with self._calling():
             self._folder.mkdir(parents=True, exist_ok=True)
 
@@ -271,7 +275,8 @@ class BucketStore(_Obstore):
         try:
             return self._transport.request(method, url, headers, body, max_bytes=MAX_SEALED_BYTES)
         except NobodyListens as error:
-            raise Unreachable(str(error)) from None  # that a bucket's server is down says nothing about any member
+            # Callers take NobodyListens to mean that a hub has ended, maybe with the run's first host. A bucket is no such hub.
+            raise Unreachable(str(error)) from None
 
     def _explain(self, answer: Response) -> StoreError:
         code = _ERROR_CODE.search(answer.body.decode(errors="replace"))

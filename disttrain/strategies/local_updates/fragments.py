@@ -1,4 +1,8 @@
-"""Divides a model into fragments, whose rounds close at different steps, so that their exchanges take turns on the link."""
+"""Divides a model into fragments, whose rounds close at different steps, so that their exchanges take turns on the link.
+
+``thin_link`` uses :func:`equal_fragments`, and the other methods :func:`fragments_of`. Fragment i of n closes its rounds
+i · period // n steps earlier than fragment 0: that is its ``lead``, the last argument of ``Fragment``.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -21,7 +25,7 @@ def layers_of(layout: Layout) -> dict[str, list[Unit]]:
 
 
 def fragments_of(layout: Layout, number: int, period: int) -> list[Fragment]:
-    """Divides the layers into fragments, and spreads the fragments' exchanges evenly over a round.
+    """Divides the layers into ``number`` fragments, and spreads the fragments' exchanges evenly over a round.
 
     Layers are dealt out in turn, so that every fragment has layers of all depths ("strided", arXiv 2501.18512).
     """
@@ -30,6 +34,7 @@ def fragments_of(layout: Layout, number: int, period: int) -> list[Fragment]:
     named = layers_of(layout)
     if number > len(named):
         raise ValueError(f"strategy.fragments={number} exceeds the model's {len(named)} layers ({', '.join(named)})")
+    # A parameter's range includes the padding after it, so that the ranges of neighbours join.
     ends = dict(zip(layout.units, [unit.offset for unit in layout.units[1:]] + [layout.d], strict=True))
     layers, fragments = list(named.values()), []
     for index in range(number):

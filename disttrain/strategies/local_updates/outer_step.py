@@ -9,6 +9,9 @@ the outer learning rate:
 β = 0 and α = 1 average the workers' parameters: local SGD (arXiv 1805.09767). SlowMo's paper divides Δ by the inner learning rate
 and multiplies the step by it. We leave out both, as DiLoCo and the authors' code of CO2 do, so that momentum and clip have the
 unit of parameters.
+
+The optional *isotropic step* comes first. It makes the singular values of each matrix in Δ about equal, by Muon's Newton-Schulz
+iteration. That restores the directions that averaging over workers has shrunk. Both steps run in the training loop's thread.
 """
 
 from collections.abc import Callable
@@ -28,16 +31,18 @@ STACK_SHARE, MOST_STACKED = 1 / 16, 2**22
 
 
 def isotropic(matrices: Tensor) -> Tensor:
-    """Replaces the singular values of ``[..., m, n]`` by about their mean. Averaging over workers shrinks small ones most.
+    """Replaces the singular values of ``[..., m, n]`` by about their mean.
 
     Entries that are zero stay zero, because they may be frozen or pruned.
 
     Anchors must stay equal across hardware, and each round's rounding errors stay in them for ever. So this computes in float64.
-    Large matrices on a GPU take float32 without TF32, and without the Gram matrix, whose errors would grow by 10⁵.
+    Large matrices on a GPU take float32 without TF32 (`core/products.py`). They also forgo the shortcut of iterating on the Gram
+    matrix XXᵀ, whose errors would grow by 10⁵.
     """
     is_cheap = not matrices.is_cuda or min(matrices.shape[-2:]) <= THIN
     x = matrices.double() if is_cheap else matrices
     with torch.autocast(x.device.type, enabled=False):  # a script may step inside one
+        # The polar factor UVᵀ, by Newton-Schulz. The lambda says when to iterate on the Gram matrix.
         polar = iterated(x, x.dtype, None, lambda wide: is_cheap and wide.shape[-1] >= 2 * wide.shape[-2]).mul_(x != 0)
     size = (x * polar).sum((-2, -1), keepdim=True) / polar.square().sum((-2, -1), keepdim=True).clamp_min(1e-30)
     return polar.mul_(size).to(matrices.dtype)
@@ -70,9 +75,9 @@ def map_matrices_(
                 by_shape.setdefault(strip.shape, []).append(strip)
     limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
     for strips in by_shape.values():
-        for places in in_batches(strips, Tensor.numel, limit):
-            results = function(torch.stack(places).to(device)).to(mean.device)
-            torch._foreach_copy_(places, list(results.contiguous()))
+        for views in in_batches(strips, Tensor.numel, limit):
+            results = function(torch.stack(views).to(device)).to(mean.device)
+            torch._foreach_copy_(views, list(results.contiguous()))
 
 
 @dataclass(frozen=True)
@@ -85,7 +90,7 @@ class OuterStep:
     clip: float | None = None
     isotropic: bool = False  # applied by shape_()
     strip_width: int | None = None  # for the isotropic step; None: whole matrices
-    other_lrs: tuple[float, float] | None = None  # for parameters with fewer axes than a matrix, and with more; None: lr
+    other_lrs: tuple[float, float] | None = None  # (for vectors, for tensors with over two axes); None: lr
 
     @property
     def description(self) -> str:
@@ -102,7 +107,7 @@ class OuterStep:
                 unit.flat(mean).mul_(self.other_lrs[len(unit.shape) > 2] / self.lr)
 
     def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
-        """Updates an anchor and its momentum in place; overwrites ``delta [R, d]``, and returns the direction that was taken."""
+        """Updates an anchor and its momentum in place; overwrites ``delta``, and returns the direction that was taken."""
         direction = delta
         if self.momentum:
             momentum.mul_(self.momentum).add_(delta)

@@ -16,10 +16,15 @@ from disttrain.strategies.local_updates.outer_step import OuterStep
 
 
 class OverlapLocalSGD(LocalUpdates):
-    """When a round closes, the last exchange moves the anchor z, workers go x ← (1 − pull) x + pull z, and exchange z − x."""
+    """Does three things at the end of a round (:meth:`close`), in the training loop's thread.
+
+    1. The mean delta of the previous round lands, and moves the anchor z.
+    2. Each worker moves towards the anchor: x ← (1 − pull) x + pull z.
+    3. It starts to average z − x, with the new x, on a lane (``post``).
+    """
 
     config: "OverlapLocalSGDConfig"
-    is_separable = True
+    is_separable = True  # it supports sharded workers
 
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)

@@ -10,13 +10,13 @@ Finite-time Convergence", arXiv 2305.11420. Three constructions build on each ot
 
 1. *Hyper-hypercube*, if n's prime factors are all ≤ k + 1: write n = f₁ f₂ ⋯ with the fewest factors ≤ k + 1, number the
    workers in that mixed radix, and let round r take the mean of workers that differ in digit r only.
-2. *Simple base graph*, for every n: write n in base k + 1 and cut the workers into blocks V₁, V₂, … of a_l (k+1)^(p_l), larger
-   ones first, each of a_l sub-blocks of (k+1)^(p_l).
+2. *Simple base graph*, for every n: write n in base k + 1, as Σ a_l (k+1)^(p_l) with digits a_l > 0 at falling places p_l.
+   Each term gives a block V_l of workers, which consists of a_l sub-blocks of (k+1)^(p_l) workers.
 
    - First, hyper-hypercubes inside all blocks give every worker its block's mean.
-   - Then V₁, V₂, … in turn meet all R workers of later blocks, which take the mean of everybody from here on: each moves by
-     ρ = |V_l| / (|V_l| + R) towards one new peer in each of V_l's sub-blocks, in shares ρ/a_l. This leaves every sub-block of
-     V_l with the right sum, in unequal parts. The workers of V_l that met nobody average among themselves.
+   - Then V₁, V₂, … in turn meet the R workers of all later blocks. Each of the R workers gets a peer of its own in every
+     sub-block of V_l, with the weight ρ/a_l, where ρ = |V_l| / (|V_l| + R). Now the mean of each sub-block is the mean of all n,
+     although its workers differ. The same holds for the R workers. The workers of V_l that met nobody average among themselves.
    - Last, hyper-hypercubes inside the sub-blocks, which a block begins as soon as it has met the others.
 
    For k = 1, n = 5: two rounds on {0, 1, 2, 3}; then 4 meets 3 with weight 4/5, beside the pair (0, 1); two more on {0, 1, 2, 3}.
@@ -53,7 +53,7 @@ from disttrain.strategies.topology.base import (
 def metropolis(name: str, n: int, pairs: Ints) -> Topology:
     """Returns the undirected graph of ``pairs [m, 2]``, with Metropolis–Hastings weights. Drops duplicates and self-loops."""
     low, high = pairs.min(1, initial=n), pairs.max(1, initial=0)
-    numbers = np.unique((low * n + high)[low != high])  # of rows, unique() is 50 times slower
+    numbers = np.unique((low * n + high)[low != high])  # np.unique(pairs, axis=0) is 50 times slower
     pairs = np.stack(np.divmod(numbers, n), 1)
     degrees = np.bincount(pairs.ravel(), minlength=n)
     return Periodic(name, n, both_ways(pairs, 1 / (1 + degrees[pairs].max(1, initial=0))))
@@ -163,7 +163,10 @@ class OnePeerExponentialConfig(TopologyConfig):
     name: Literal["one_peer_exponential"] = "one_peer_exponential"
 
     def build(self, size: int, seed: int = 0) -> Topology:
-        """For 6, 12 or 24 workers, a fifth of the disagreement is left after a period (‖P − J‖₂ = 0.21)."""
+        """For a power of two, a period gives the exact mean. For 6, 12 or 24 workers, a fifth of the disagreement is left.
+
+        That is ‖P − J‖₂ = 0.21, where P is the product of a period's matrices, and J the matrix that takes the mean.
+        """
         workers, halves = np.arange(size), np.full(size, 0.5)
         rounds = (Links(workers, (workers + 2**bit) % size, halves) for bit in range((size - 1).bit_length()))
         return Periodic(self.name, size, *rounds)
@@ -205,6 +208,7 @@ class RandomPush(Topology):
     """Rounds whose matrices' columns sum to 1, but not their rows: some workers receive from many, and some from nobody.
 
     In each round every worker keeps 1/(k + 1) of itself, and pushes as much to each of k others that it draws.
+    This needs push-sum (`strategies/gossip/gradient_push.py`). *Weights* here and in the config are push-sum's, not a link's.
 
     The draw is that of "Epidemic Learning: Boosting Decentralized Learning with Randomized Communication" (arXiv 2310.01972), in
     which receivers take the plain mean of their messages. With small k many receive nothing for some rounds, and what they keep
@@ -263,6 +267,7 @@ def _meeting_round(blocks: Sequence[Ints], last: Sequence[Rounds], t: int, k: in
         if place == t < len(blocks) - 1:
             parts.append(meeting(block, np.concatenate([later.ravel() for later in blocks[t + 1 :]]), k))
         elif last[place]:
+            # A block begins its last rounds one round after its meeting. The final block meets nobody, so it begins at once.
             parts.append(last[place][(t - place - (place < len(blocks) - 1)) % len(last[place])])
     return together(parts)
 

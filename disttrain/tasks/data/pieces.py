@@ -13,7 +13,7 @@ from disttrain.tasks.data.rows import kind_of, read_rows
 PIECE_BYTES = 2**17
 """A text is cut at the first line break after this many bytes."""
 LONGEST_BYTES = 2**22
-"""A text without line breaks is cut after this many bytes; a tokenizer needs 150 times as much memory."""
+"""A text without line breaks is cut after this many bytes. A tokenizer needs 150 times a text's size in memory."""
 
 
 class TextPiece(NamedTuple):
@@ -57,12 +57,13 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
     with opened(path) as content:
         stream = content.stream
         carried = b""  # the beginning of a character that did not fit into the last piece
-        place = max(place, content.start)
+        place = max(place, content.start)  # after a byte order mark
         _skip(content, place - content.start)
         while text := carried + stream.read(max(0, PIECE_BYTES - len(carried))):
             if not text.endswith(b"\n"):
                 text += stream.readline(LONGEST_BYTES - len(text))
             ends = not stream.peek(1)
+            # An incomplete character at the end goes to the next piece, unless this piece would then be empty.
             whole = len(text) if ends else len(text) - _cut_bytes(text) or len(text)
             carried = text[whole:]
             place += whole

@@ -51,14 +51,20 @@ class ModelConfig(ComponentConfig):
         return {}
 
     def pinned(self, earlier: "ModelConfig | None" = None) -> Self:
-        """Returns the config with each branch on Hugging Face resolved to a commit: an ``earlier`` config's, or the newest."""
+        """Returns the config with each branch on Hugging Face resolved to a commit.
+
+        ``earlier`` is the stored config of a run that is being continued. Its commits are kept. Otherwise the newest are taken.
+        """
         return self
 
     def check(self) -> None:
         """Fetches the model's files, and raises a UserError for mistakes that can be found without building it."""
 
     def check_bytes(self) -> None:
-        """Raises a UserError if the model would get bytes by default, although it was pretrained on other tokens."""
+        """Raises a UserError if the model was pretrained on other tokens than bytes.
+
+        It is called when text is read as one token for each byte, because no tokenizer is named.
+        """
 
     def build(self, task: Task) -> nn.Module:
         """Makes the module, which maps samples to logits; UserError if the model cannot do this task.
@@ -73,7 +79,7 @@ class ModelConfig(ComponentConfig):
         return self.build(task)
 
     def outline(self, task: Callable[[], Task]) -> nn.Module:
-        """Returns the module on the meta device, without fetching weights. It calls ``task`` only if its sizes depend on that."""
+        """Returns the module on the meta device, without fetching weights. An override need not call ``task``, which is lazy."""
         sizes = task()
         with torch.device("meta"):
             return self.build(sizes)
@@ -83,7 +89,7 @@ class ModelConfig(ComponentConfig):
         return self.outline(task)
 
     def choices_made(self, module: nn.Module) -> dict[str, str]:
-        """Returns lines to log at the start of a run, which say how automatic settings were resolved for ``module``."""
+        """Returns lines for the start of a run, by label (such as ``lora``). They say how automatic settings were resolved."""
         return {}
 
     def export(self, weights: Path, adapter: bool = False) -> Export:
@@ -93,7 +99,8 @@ class ModelConfig(ComponentConfig):
         """
         if adapter:
             raise UserError("--adapter: the run has trained no adapter (model.lora): export it without --adapter")
-        floats = torch.float32 if read_base_hash(weights) else None  # a base's own files may have 16 bits
+        # With a hash, the file leaves out frozen weights. Their own files may have 16 bits, so all are written in one dtype.
+        floats = torch.float32 if read_base_hash(weights) else None
         return partial(write_layout, self.in_transformers(self.whole_weights(weights)), floats=floats)
 
     def whole_weights(self, weights: Path) -> Weights:
@@ -109,6 +116,7 @@ models = Registry(ModelConfig, "model")
 
 
 def write_layout(layout: Layout, folder: Path, floats: torch.dtype | None = None) -> None:
+    """Writes a model for ``transformers``. ``floats`` is a dtype to which floating-point weights are converted."""
     settings, weights = layout
     write_weights(weights, folder / "model.safetensors", floats=floats)
     write_atomically(folder / "config.json", json.dumps({"bos_token_id": None, "eos_token_id": None} | settings, indent=2))

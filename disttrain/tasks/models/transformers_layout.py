@@ -1,10 +1,10 @@
 """Converts the built-in models to and from the format of ``transformers``: a ``config.json``, and weights under other names.
 
-Both formats compute the same function.
+Both formats compute the same function. Only PLM is also read back. In this file, a *layout* is a model in that format.
 
-**PLM** is a DeepSeek-V2 without experts. DeepSeek-V2's feed-forward layer has a gate, W_down (relu(W_gate x) · W_up x). With W_up
-as the gate this is W_down max(0, W_up x)². So W_up is written twice, and further training moves the two apart. PLM's published
-files have the same names, without the gate.
+**PLM**, the Peripheral Language Model, is a DeepSeek-V2 without experts. DeepSeek-V2's feed-forward layer has a gate,
+W_down (relu(W_gate x) · W_up x). With W_up as the gate this is W_down max(0, W_up x)². So W_up is written twice, and further
+training moves the two apart. PLM's published files have the same names, without the gate.
 
 **GPT** is GPT-2, which stores matrices transposed and always has biases: zeros where ours has none.
 """
@@ -80,7 +80,7 @@ def _num_layers(weights: Weights) -> int:
 
 
 def deepseek_v2(weights: Weights, rope_base: float, norm_epsilon: float, heads: int) -> Layout:
-    """A PLM's layout. Its sizes follow from the weights and the number of ``heads``."""
+    """Converts a PLM to a DeepSeek-V2. Its sizes follow from the weights and the number of ``heads``."""
     renamed = _renamed(weights, DEEPSEEK_V2)
     gates = {name.replace("up_proj", "gate_proj"): up for name, up in renamed.items() if "up_proj" in name}
     (vocabulary_size, width), layers = weights["embedding.weight"].shape, _num_layers(weights)
@@ -143,6 +143,7 @@ def plm_weights(published: Weights) -> dict[str, Tensor]:
 
 
 def gpt2(weights: Weights, heads: int, dropout: float) -> Layout:
+    """Converts our GPT to a GPT-2."""
     renamed = _renamed(weights, GPT2)
     for name, tensor in list(renamed.items()):
         if ".c_" in name and tensor.ndim == 2:

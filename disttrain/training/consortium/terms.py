@@ -1,7 +1,7 @@
 """Splits a federated config into the settings that the owner decides for all, and those that only a site decides.
 
-A site takes nothing from the owner's config but :data:`SHARED`. So the owner cannot choose where a site writes, or what it logs
-to.
+The owner *publishes* its part, the run's *terms*, in the store. A site takes nothing from that config but :data:`SHARED`. So the
+owner cannot choose where a site writes, or what it logs to.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +21,7 @@ SHARED = (
     "imports", "model", "data", "objective", "schedule", "federated", "launch.timeout", "recording.log_every", "run.name",
     "training.seed", "training.trainable", "training.validate_every", "training.initial_weights",
 )  # fmt: skip
+"""The sections and settings that the owner publishes, apart from ``OWNERS_OWN``."""
 OWNERS_OWN = ("data.paths", "data.folders", "data.validation", "federated.waiting", "federated.min_completion")
 """The settings that are not published, so that the owner may change them at a restart."""
 FIXED = ("federated", "objective", "schedule", "training.seed", "training.trainable", "model.lora.rank", "model.lora.alpha")
@@ -30,8 +31,9 @@ FILES: Mapping[str, tuple[str, ...]] = {
     "data.chat_template": ("own", "plain"), "model.path": (), "training.initial_weights": (),
     "federated.participation.path": (), "federated.ordering.expert": (),
 }  # fmt: skip
-"""The settings that name files, each with its values that do not."""
-MAY_BE_PUBLISHED = ("model.path", "data.tokenizer")
+"""The settings that name files. Each maps to its keywords, the values that are no paths."""
+MAY_NAME_A_REPOSITORY = ("model.path", "data.tokenizer")
+"""The settings of ``FILES`` that may name a repository on Hugging Face instead."""
 NOT_BETWEEN_SITES = {
     **dict.fromkeys(
         ("federated.dropout", "federated.latency", "federated.noise"), "it imitates faults, and sites have real ones"
@@ -44,6 +46,7 @@ NOT_BETWEEN_SITES = {
     "training.stop_after": "press Ctrl-C, or use `disttrain stop`",
     **dict.fromkeys(("launch.emulated_step_time", "launch.emulated_sample_time"), "compute is real"),
 }
+"""The settings that only a simulation uses, each with the reason. ``UNUSED`` has the settings that no federated run uses."""
 CHOICES = {
     "federated.participation.name": (
         ("uniform", "cyclic"),
@@ -52,6 +55,7 @@ CHOICES = {
     "federated.waiting.name": (("all", "deadline"), "a round closes by its quorum and its deadline"),
     "federated.engine": (("auto", "serial"), "every site computes by itself"),
 }
+"""The settings of which real sites support only some values: those values, and the reason."""
 
 
 def check(loaded: LoadedConfig) -> None:
@@ -85,12 +89,12 @@ def is_federated(published: str) -> bool:
 
 
 def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
-    """Returns a site's config, and refuses a file that only the owner names.
+    """Returns a site's config, and refuses any local path in it that the site's ``overrides`` have not given.
 
     It imports the modules that the owner's config names, so the user must have approved them.
     """
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
-    if fixed := [key for key in named if _is_in(key, FIXED) or key == "training"]:
+    if fixed := [key for key in named if _is_in(key, FIXED) or key == "training"]:  # that section has fixed keys
         raise UserError(f"{fixed[0]} is the same at all sites, and the run's owner decides it: leave it out")
     _refuse_files(_flat(tree), named)
     with TemporaryDirectory() as place:
@@ -102,7 +106,7 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
                 raise UserError('name this site\'s data after the line, such as "data.paths=[ours.jsonl]"') from None
             raise
     _refuse_files(_settings(loaded.config), named)  # loading translates the keys of earlier releases
-    for source in getattr(loaded.config.model, "sources", []):  # a published adapter names its base
+    for source in getattr(loaded.config.model, "sources", []):  # an adapter on Hugging Face names its base model
         _refuse_files({"model.path": source.name}, named)
     check(loaded)
     return loaded.config
@@ -116,12 +120,12 @@ def _refuse_files(settings: Mapping[str, Any], named: Sequence[str]) -> None:
 
 
 def _keys_naming_files(settings: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the keys that name local files, or kernels that transformers would fetch."""
+    """Yields the keys that name local files, or remote code: kernels that transformers would fetch."""
     for key, value in settings.items():
-        is_published = key in MAY_BE_PUBLISHED and isinstance(value, str) and is_name(value)
+        is_repository = key in MAY_NAME_A_REPOSITORY and isinstance(value, str) and is_name(value)
         is_kernel = key.startswith("model.config.") and "implementation" in key and "/" in str(value)
-        leaves_the_cache = key.endswith("revision") and (".." in str(value) or str(value).startswith("/"))
-        if is_kernel or leaves_the_cache or (key in FILES and value not in (None, *FILES[key]) and not is_published):
+        is_path_traversal = key.endswith("revision") and (".." in str(value) or str(value).startswith("/"))
+        if is_kernel or is_path_traversal or (key in FILES and value not in (None, *FILES[key]) and not is_repository):
             yield key
 
 
