@@ -83,7 +83,7 @@ def join(
         if not approved:
             ask_about_code(run_state.spec.config)
         path = Path(temporary) / "run.yaml"
-        path.write_text(run_state.spec.config)
+        path.write_text(run_state.spec.config, encoding="utf-8")
         loaded = load_config(path, overrides)
         if (slowed := loaded.config.launch.emulated_sample_time) and not any("emulated_sample" in each for each in overrides):
             logger.info(f"as on the first host, launch.emulated_sample_time is {slowed:g} s")
@@ -270,7 +270,7 @@ class JoinedHost:
         with closing(open_run_state(line, Timeouts.stuck)) as next_run_state:
             if named_code(next_run_state.spec.config) != named_code(run_state.spec.config):
                 ask_about_code(next_run_state.spec.config)
-            self._path.write_text(next_run_state.spec.config)
+            self._path.write_text(next_run_state.spec.config, encoding="utf-8")
             return self.take_part(line, next_run_state)
 
     def _lead(self, line: JoinLine, run_state: RunState, is_same_line: bool = False) -> Ending:
