@@ -4,19 +4,22 @@ import json
 from typing import Any
 
 import torch
-from safetensors.torch import load, save
 from torch import Tensor
 
 TREE = "tree"
 
 
 def pack(value: Any) -> bytes:
+    from safetensors.torch import save  # a coordinator's host imports this module, and need not have the package
+
     tensors: dict[str, Tensor] = {}
     tree = json.dumps(_described(value, tensors)).encode()
     return save(tensors | {TREE: torch.frombuffer(bytearray(tree), dtype=torch.uint8)})
 
 
 def unpack(data: bytes) -> Any:
+    from safetensors.torch import load
+
     tensors = load(data)
     return _rebuilt(json.loads(tensors[TREE].numpy().tobytes()), tensors)
 

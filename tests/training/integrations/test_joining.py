@@ -47,7 +47,8 @@ def wait_for_the_first(folder):
 def pace(folder, step, world):
     """Lets the second site start at some step, and goes slowly until it takes part."""
     if step >= JOINS_AT and world.elastic:
-        (folder / "join now").touch()
+        if max((each.step for each in world.log.last.contributions), default=0) > JOINS_AT - 8:  # rounds may be late
+            (folder / "join now").touch()
         time.sleep(0.5 * (len(world.log.last.contributors) < 2 and step < STEPS - 8))
 
 
