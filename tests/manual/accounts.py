@@ -6,19 +6,19 @@ from tests.manual import frames
 from tests.manual.frames import in_ranks
 from tests.manual.terminal import PROGRAMS, installs
 
-TRAINERS = "integrations/test_examples.py::test_every_worker_ends_with_the_same_model"
+TRAINERS = "training/integrations/test_examples.py::test_every_worker_ends_with_the_same_model"
 STRATEGY = "strategies/test_your_own.py::test_the_pages_commands_end_with_the_same_weights"
 ELSEWHERE = {
     # These tests read the block from its page.
     ("use_another_trainer.md", "disttrain.attach("): TRAINERS,
     ("write_your_own_strategy.md", "easgd"): STRATEGY,
     ("align_a_model.md", "DPOTrainer"): (
-        "integrations/test_preference_losses.py::test_the_guides_trainer_learns_with_a_loss_that_trl_lacks"
+        "training/integrations/test_preference_losses.py::test_the_guides_trainer_learns_with_a_loss_that_trl_lacks"
     ),
-    ("use_your_model_in_transformers.md", "from_pretrained"): "test_exporting.py::test_the_example_of_the_page_runs",
-    ("bring_your_own_data.md", '"tool_calls"'): "data/test_tool_calls.py::test_the_pages_row_is_learned",
-    ("bring_your_own_data.md", '"parent_id"'): "data/test_trees.py::test_the_pages_messages_are_one_example",
-    ("federated.md", "SignOfMean"): "simulation/test_federated.py::test_an_algorithm_of_the_users_own",
+    ("use_your_model_in_transformers.md", "from_pretrained"): "cli/test_exporting.py::test_the_example_of_the_page_runs",
+    ("bring_your_own_data.md", '"tool_calls"'): "tasks/data/test_tool_calls.py::test_the_pages_row_is_learned",
+    ("bring_your_own_data.md", '"parent_id"'): "tasks/data/test_trees.py::test_the_pages_messages_are_one_example",
+    ("federated.md", "SignOfMean"): "training/simulation/test_federated.py::test_an_algorithm_of_the_users_own",
     ("back_up_and_move_a_hub.md", "tar -"): (
         "manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"
     ),
@@ -26,24 +26,30 @@ ELSEWHERE = {
         "manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"
     ),
     # These do the same in their own words.
-    ("use_your_gpu.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
-    ("tutorial.md", "is back"): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
+    ("use_your_gpu.md", "doctor --gpu"): "cli/launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
+    (
+        "tutorial.md",
+        "is back",
+    ): "cli/launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
     ("train_with_many_sites.md", "disttrain coordinate"): (
-        "launch/test_coordinator_behind_routers.py::test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one"
+        "cli/launch/test_coordinator_behind_routers.py::test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one"
     ),
     ("keep_a_run_private.md", "disttrain invite"): (
-        "private/test_processes.py::test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again"
+        "hub/private/test_processes.py::test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again"
     ),
     ("README.md", "disttrain.attach("): TRAINERS,
-    ("configs/plm/README.md", "run.py"): "test_plm_recipe.py::test_all_stages_run_once",
-    ("launch_on_several_hosts.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
+    ("configs/plm/README.md", "run.py"): "training/test_plm_recipe.py::test_all_stages_run_once",
+    ("launch_on_several_hosts.md", "ray_cluster"): "cli/launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
     ("train_federated.md", "--hub ADDRESS"): (
-        "consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
+        "training/consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
     ),
     ("train_federated.md", "engine=ray"): (
         "federated/test_ray_engine.py::test_a_run_of_the_users_own_model_has_the_bits_of_one_process_and_resumes"
     ),
-    ("start_from_a_pretrained_model.md", "PLM-Team"): "models/test_published_plm.py::test_published_files_give_the_same_logits",
+    (
+        "start_from_a_pretrained_model.md",
+        "PLM-Team",
+    ): "tasks/models/test_published_plm.py::test_published_files_give_the_same_logits",
 }
 
 FRAMES = {

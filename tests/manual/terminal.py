@@ -1,7 +1,7 @@
 """A reader's terminal in an empty folder: it runs the manual's commands, with few steps and without a network.
 
 Python is forked from the kit's server, which has imported torch. So are the workers of ``torchrun`` and ``--workers``:
-they get torchrun's variables and the rest of the command. tests/launch has the launchers themselves.
+they get torchrun's variables and the rest of the command. tests/cli/launch has the launchers themselves.
 """
 
 import json

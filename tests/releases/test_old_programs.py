@@ -129,7 +129,7 @@ def test_every_hooked_call_has_its_adapter():
 def test_todays_commands_do_not_load_the_old_names(server, tmp_path):
     (tmp_path / "today.py").write_text(
         "import sys\n"
-        "from disttrain.cli import app\n"
+        "from disttrain.cli.commands import app\n"
         "from disttrain.cli.launch.exit_codes import exit_code_of\n"
         f"for words in (['--help'], ['config', 'show', {str(HERE.parents[1] / 'configs/quickstart.yaml')!r}]):\n"
         "    assert exit_code_of(app, words) == 0\n"

@@ -16,7 +16,7 @@ PATTERNS = (
     "docs/how-to/examples/*.py",
     "configs/**/README.md",
     "configs/*.py",
-    "disttrain/templates/files/*.py",
+    "disttrain/cli/templates/files/*.py",
     "launchers/*.py",
 )
 OF_OLD_NAMES = ("releases.md", "upgrading.md")
@@ -79,7 +79,7 @@ def test_only_stable_names_are_used(pattern):
         ("from disttrain.optim import (\n    Muon,\n    table as rows,\n)", "disttrain.optim.table"),
         ("from disttrain.optim.muon import Muon", "disttrain.optim.muon.Muon"),
         ("from disttrain.optim import *", "disttrain.optim.*"),
-        ("from disttrain import versions", "disttrain.core.versions"),
+        ("from disttrain.core import versions", "disttrain.core.versions"),
         ("import disttrain.core.versions", "disttrain.core.versions"),
         ("Call `disttrain.core.consensus.consensus_distance`.", "disttrain.core.consensus.consensus_distance"),
         ("disttrain.Run.begin(self)", "disttrain.Run.begin"),

@@ -82,4 +82,4 @@ def report(*runs: Run, output: OptionalOutput = None) -> None:
     """
     from disttrain.recording.report import report_on
 
-    write_line(report_on(runs, output))
+    write_line(str(report_on(runs, output)))

@@ -55,7 +55,7 @@ def self_test(as_json: bool, device: str = "cuda", checks: Mapping[str, Check] =
     for name, check in checks.items():
         results.append(_result(name, check, device))
         if not as_json:
-            write_line(results[-1])
+            write_line(str(results[-1]))
     failed = [each.name for each in results if each.verdict == "FAILED"]
     if as_json:
         write_line(json.dumps({"passed": not failed, "machine": machine, "checks": [each._asdict() for each in results]}))

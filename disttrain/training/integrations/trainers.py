@@ -51,7 +51,7 @@ class _Logged(Display):
     """A display that passes the recorder's messages to the logger, and leaves the progress bar to the Trainer."""
 
     def __init__(self) -> None:
-        super().__init__(total_steps=1, logs_for_host=False)
+        super().__init__(total_steps=1, speaks=False)
 
     def say(self, text: str) -> None:
         if text.startswith("warning: "):

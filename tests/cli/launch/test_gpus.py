@@ -58,7 +58,7 @@ def test_each_worker_takes_a_gpu_of_its_own(monkeypatch):
 ])  # fmt: skip
 def test_too_few_gpus_anywhere_are_told_and_all_take_cpus(monkeypatch, capsys, hosts, lack):
     assert set(choices(monkeypatch, hosts)) == {CPU}
-    assert f"note: {lack}, so all workers train on CPUs" in capsys.readouterr().out
+    assert f"note: {lack}, so all workers train on CPUs" in capsys.readouterr().err
     with pytest.raises(UserError, match=f"launch.device=cuda, but {lack}: start one worker for each GPU"):
         choices(monkeypatch, hosts, "cuda")
 
@@ -74,7 +74,7 @@ def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monk
 
 def test_without_any_gpu_nothing_is_said(monkeypatch, capsys):
     assert choices(monkeypatch, {"a": ["", ""]}) == [CPU, CPU]
-    assert not capsys.readouterr().out
+    assert not any(capsys.readouterr())
 
 
 def started(version, uuid, backend, wanted):

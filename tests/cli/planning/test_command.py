@@ -148,6 +148,6 @@ def test_a_plan_warns_if_its_threads_share_a_core_and_needs_no_compiler(tmp_path
     command = ["taskset", "-c", str(min(os.sched_getaffinity(0))), sys.executable, "-X", "importtime", "-m", "disttrain.cli"]
     arguments = ["plan", write_config(tmp_path), "launch.threads=2", "optimizer.name=muon"]
     done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=True)
-    assert "had to wait for a core" in done.stdout
+    assert "had to wait for a core" in done.stderr
     assert "torch.optim" in done.stderr
     assert "torch._dynamo" not in done.stderr
