@@ -56,6 +56,7 @@ def test_steps_read_tensors_on_the_host_only_where_they_must():
             PACKAGE / "driver/status.py",
             *(each for folder in IN_EVERY_STEP for each in (PACKAGE / folder).rglob("*.py")),
         ]
+        if path.parent.name != "topology"  # a graph's weights are on the host
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute) and node.attr in WAITING and ast.unparse(node.value) != "np"
     )

@@ -8,7 +8,7 @@ import pytest
 import disttrain.strategies
 
 FOLDER = Path(disttrain.strategies.__file__).parent
-OF_LATE_ROUNDS = ("auto/", "strategies/thin_link/late_rounds.py")
+OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py")
 SHARDING = {"sharded", "is_sharded", "is_joined", "is_leader", "SiteWorld", "ShardedPart", "ShardGroup"}
 
 
@@ -29,7 +29,7 @@ def test_no_strategy_asks_whether_it_is_sharded_or_private(names):
 
 def test_only_auto_and_late_rounds_ask_whether_the_run_is_elastic():
     asking = files_that_read({"elastic", "is_elastic", "ElasticWorld", "hub_of"})
-    assert "strategies/thin_link/late_rounds.py" in asking
+    assert "thin_link/late_rounds.py" in asking
     assert all(each.startswith(OF_LATE_ROUNDS) for each in asking), asking
 
 

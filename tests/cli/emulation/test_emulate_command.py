@@ -45,8 +45,8 @@ def test_links_are_as_fast_as_they_should_be_and_nothing_is_left(tmp_path):
     assert code == 0, error
     emulation.assert_nothing_left()
     assert_links_explain_the_steps(emulation, 100e6)
-    for words in ("compute is emulated", "warning: the run ended before this could happen: 1h: kill worker 0"):
-        assert words in output
+    assert "compute is emulated" in output
+    assert "warning: the run ended before this could happen: 1h: kill worker 0" in error
     assert json.loads((tmp_path / "run" / "events.jsonl").read_text())["bandwidth"] == "100mbit"
 
 

@@ -26,7 +26,7 @@ def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch)
     code, output, error = planned(
         capsys, write_config(tmp_path), "strategy.name=dpsgd", "training.steps=2000", "--link", "1mbit", "--latency", "5ms"
     )
-    assert (code, error) == (0, "")
+    assert (code, [line for line in error.splitlines() if "had to wait for a core" not in line]) == (0, [])
     assert "link      1mbit, latency 5ms, as given" in output
     compute = re.search(r"^compute +([\d.]+) ms a step, measured here", output, re.MULTILINE)
     assert 50 <= float(compute[1]) < 500, "a busy machine is late"

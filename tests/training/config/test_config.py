@@ -189,7 +189,7 @@ def test_no_default_counts_as_changed_in_a_config_that_a_run_has_written(load):
 @pytest.mark.parametrize(("text", "said"), [("model: {width: 64}", False), ("{}", True), (dump(RunConfig()), False)])
 def test_a_config_without_a_model_says_which_is_trained(load, capsys, text, said):
     load(text).print_notices()
-    assert ("run.yaml names no model, so the default is trained: plm on python_source" in capsys.readouterr().out) is said
+    assert ("run.yaml names no model, so the default is trained: plm on python_source" in capsys.readouterr().err) is said
 
 
 def test_show_prints_each_value_with_its_origin(load):
