@@ -12,8 +12,7 @@ SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(sub
 quickstart: .venv/ready
 	$(BIN)/disttrain train configs/quickstart.yaml --workers 2 $(SETTINGS)
 
-# Most tests wait for processes: three files at a time keep two cores busy. In the files' own order: by numbers of
-# tests, those with few long ones would come last, one after another.
+# Most tests wait for processes: three files at a time keep two cores busy. They keep the order of tests/durations.py.
 IN_PARALLEL := --numprocesses 3 --dist loadfile --no-loadscope-reorder
 test: .venv/ready-dev
 	$(BIN)/pytest $(IN_PARALLEL)
@@ -33,8 +32,8 @@ test-oldest:
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
 test-slow: .venv/ready-dev
-	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL); \
-	status=$$?; $(BIN)/pytest -m timed && exit $$status
+	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL) tests/$(AREA); \
+	status=$$?; $(BIN)/pytest -m timed tests/$(AREA) || test $$? = 5 && exit $$status
 
 lint: .venv/ready-dev
 	$(BIN)/ruff check .

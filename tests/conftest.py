@@ -3,6 +3,7 @@
 import gc
 import os
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,11 @@ avoid_broken_amx()
 if hasattr(os, "SCHED_BATCH"):  # else gloo's thread takes the core from a sender as it wakes, and spins on that sender's lock
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
-pytest_plugins = ["tests.kit", "tests.parity", "tests.elastic"]
+for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGQUIT, signal.SIG_DFL)):
+    if signal.getsignal(number) is signal.SIG_IGN:  # as in a shell's background job, whose children would ignore Ctrl-C too
+        signal.signal(number, handler)
+
+pytest_plugins = ["tests.durations", "tests.kit", "tests.parity", "tests.elastic"]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,6 +1,8 @@
 """Imports point down, and only the packages at the network's edge know torch.distributed."""
 
 import ast
+import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -62,6 +64,12 @@ def test_there_are_twelve_packages_beside_legacy_and_no_loose_modules():
     assert packages == {name.partition(".")[0] for name in HEIGHT} - {"__main__"}
     assert len(packages - {"legacy"}) <= 12
     assert {path.name for path in PACKAGE.glob("*.py")} == {"__init__.py", "__main__.py"}
+
+
+def test_the_commands_and_the_pages_of_a_run_load_without_torch():
+    modules = "disttrain.cli.commands, disttrain.cli.launch.worker, disttrain.recording.report, disttrain.recording.status.server"
+    program = f"import sys, {modules}; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], cwd=PACKAGE.parent, check=True)
 
 
 def test_no_class_name_stands_twice():

@@ -6,14 +6,14 @@ reuses the workers' rows and the sites' names.
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
-
-import torch
-from torch import nn
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from disttrain.hub.waits import WORDS
 from disttrain.recording.display import _shown, counted_things, readable_bytes, readable_seconds
-from disttrain.worlds.process.memory import peak_memory_bytes as peak_memory_bytes
+
+if TYPE_CHECKING:  # the report reads summaries, and needs no torch
+    import torch
+    from torch import nn
 
 MOST_LINES = 8
 """The maximum number of workers in the closing lines. With more workers, only the fastest and the slowest are named."""
@@ -113,8 +113,12 @@ MEASURED = ("validation_", "worker_validation_", "mean_model_")
 """Prefixes of the names of validation metrics."""
 
 
-def summary_of(completed: bool, step: int, last: Mapping[str, Any], module: nn.Module, device: torch.device) -> dict[str, Any]:
+def summary_of(
+    completed: bool, step: int, last: Mapping[str, Any], module: "nn.Module", device: "torch.device"
+) -> dict[str, Any]:
     """Returns the common part of ``summary.json``, for a run that has made ``step`` steps; ``last`` is its last record."""
+    from disttrain.worlds.process.memory import peak_memory_bytes
+
     return {
         "status": "finished" if completed else "stopped",
         "steps": step,

@@ -10,9 +10,28 @@ Begin with `world.py`, which defines the collectives and the lanes that run them
 `process/` starts, connects and ends the processes themselves.
 """
 
-from disttrain.worlds.elastic_world import ElasticWorld
-from disttrain.worlds.stacked_world import StackedWorld
-from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.world import MixingRound, World
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from disttrain.worlds.elastic_world import ElasticWorld
+    from disttrain.worlds.stacked_world import StackedWorld
+    from disttrain.worlds.torch_world import TorchWorld
+    from disttrain.worlds.world import MixingRound, World
 
 __all__ = ["ElasticWorld", "MixingRound", "StackedWorld", "TorchWorld", "World"]
+
+_HOMES = {
+    "ElasticWorld": "elastic_world",
+    "MixingRound": "world",
+    "StackedWorld": "stacked_world",
+    "TorchWorld": "torch_world",
+    "World": "world",
+}
+
+
+def __getattr__(name: str) -> Any:
+    """Imports a class when it is first used, because commands that run without torch need parts of `process/`."""
+    if name not in _HOMES:
+        raise AttributeError(name)
+    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

@@ -5,7 +5,6 @@ and a checksum of its anchor piggyback on the payload.
 """
 
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
@@ -77,7 +76,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
         participant = self._world.participant
         tick, sample = participant.tick, participant.sample_of_the_anchor()  # before RoundJob marks the CUDA stream
         round = RoundJob(self.traffic, job, arguments, self._stream, self.debug)
-        round.step, round.tick, round.started_at = participant.step, tick, time.monotonic()
+        round.step, round.tick, round.started_at = participant.step, tick, self.log.connection.clock.monotonic()
         round.progress, round.sample = participant.take_progress(), sample
         round.due_tick = tick + round.progress.lag
         self._started.append(round)

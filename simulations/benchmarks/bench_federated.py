@@ -39,11 +39,11 @@ from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.algorithms.scallion import SCAFFOLD
 from disttrain.federated.work import AlgorithmConfig
 from disttrain.recording.run_folder import RunFolder
-from disttrain.recording.summary import peak_memory_bytes
 from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification
 from disttrain.training.config import load_config
 from disttrain.training.simulation.federated import FederatedRun, ModelProblem
+from disttrain.worlds.process.memory import peak_memory_bytes
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import start_cpu
 from simulations.shared.emulated_runs import machine

@@ -13,8 +13,8 @@ from disttrain.federated.rounds import Counts
 from disttrain.recording.display import Display
 from disttrain.recording.recorder import IN_SOME_RECORDS, Recorder
 from disttrain.recording.run_folder import RunFolder, read_metrics, step_folder
-from disttrain.recording.summary import peak_memory_bytes
 from disttrain.training.config import load_config
+from disttrain.worlds.process.memory import peak_memory_bytes
 from tests.training.small_run import train, write_config
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,6 @@ if it has lost track or given up.
 
 import math
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Literal
@@ -298,8 +297,8 @@ class ElasticMember(Participant):
                 self.leave("gone", LEFT)
             elif self._stop_requested():
                 self.status.wish = self.status.wish or "stop"
-                deadline = min(deadline, time.monotonic() + SILENCES_TO_AGREE * connection.timeouts.silence)
-                if time.monotonic() > deadline and not self.status.stop:
+                deadline = min(deadline, connection.clock.monotonic() + SILENCES_TO_AGREE * connection.timeouts.silence)
+                if connection.clock.monotonic() > deadline and not self.status.stop:
                     self.leave("halt")
 
     @property

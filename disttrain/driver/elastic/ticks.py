@@ -11,7 +11,6 @@ The run ends at a tick that a record names. The last step is the furthest that a
 import math
 import statistics
 import sys
-import time
 from collections import deque
 
 import torch
@@ -146,7 +145,7 @@ class Ticks:
         Skipped steps cost no time. Without this estimate, a slow worker would race through them, and make the fastest miss its
         own steps. The bounds keep a pause, or a measurement that is out of date, from counting for long.
         """
-        now, seconds = time.monotonic(), self._balancer.fastest_step_seconds
+        now, seconds = self._log.connection.clock.monotonic(), self._balancer.fastest_step_seconds
         self._step_due_at = min(max(self._step_due_at + seconds, now - self._log.step_seconds), now + self._margin(seconds))
 
     def follow_the_runs_step(self) -> None:
@@ -168,7 +167,7 @@ class Ticks:
         """Waits for ``round`` as long as :meth:`_wait_limit` allows. Returns whether it has run; True if there is none."""
         while round is not None and not round.has_run:
             cause, seconds = self._wait_limit(round, awaits_the_end)
-            if (left := round.started_at + seconds - time.monotonic()) <= 0:
+            if (left := round.started_at + seconds - self._log.connection.clock.monotonic()) <= 0:
                 return False
             with self._traffic.because_of(cause):
                 round.wait(min(left, POLL_SECONDS))
@@ -181,7 +180,7 @@ class Ticks:
             return Cause.TOO_FEW, math.inf
         if self._is_at_the_end:
             return Cause.END, math.inf if awaits_the_end else 0.0
-        if self._is_replaying and time.monotonic() < round.started_at + timeouts.silence:
+        if self._is_replaying and self._log.connection.clock.monotonic() < round.started_at + timeouts.silence:
             return Cause.CATCHING_UP, timeouts.silence
         if self._is_at_the_limit():
             return Cause.LIMIT, math.inf
@@ -222,7 +221,7 @@ class Ticks:
         if self._is_leader and (round := self._lane.last_open) is not None and not self.is_stalled:
             margin = self._margin(max(self._log.step_seconds, self._strategy.given_step_seconds))
             with self._traffic.because_of(Cause.CHECKPOINT):
-                round.wait(max(0.0, round.started_at + margin - time.monotonic()))
+                round.wait(max(0.0, round.started_at + margin - self._log.connection.clock.monotonic()))
 
     @property
     def owes_a_snapshot(self) -> bool:

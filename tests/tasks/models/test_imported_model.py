@@ -71,7 +71,9 @@ def test_a_classifier_gets_the_shape_and_the_classes():
 
 def test_a_target_that_needs_sizes_of_other_data_is_refused_with_those_there_are():
     config = ImportedConfig(target="their_models:sized")
-    with pytest.raises(UserError, match=r"sized needs sequence_length, vocabulary_size, .* provides input_shape, num_classes only"):
+    with pytest.raises(
+        UserError, match=r"sized needs sequence_length, vocabulary_size, .* provides input_shape, num_classes only"
+    ):
         config.build(ClassificationTask((1, 8, 8), 10))
 
 
