@@ -40,6 +40,7 @@ ALLOWED = {
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
     "training/script/batches.py tolist": 1,  # of indices on the host
+    "training/script/run.py tolist": 1,  # only if the script asks for a mean or a validation
     "training/worker/session.py item": 1,  # only for a loss on a CPU
     "training/script/sharded_batches.py tolist": 1,  # of indices on the host
     "training/builtin_loop/sharded_compute.py tolist": 1,  # in a validation
