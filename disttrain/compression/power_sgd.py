@@ -70,25 +70,25 @@ class PowerSGD(Compressor, Exchange):
         second = sum(each[1] * each[2] for each in factors if each is not None)
         return all_reduce_wire_bytes(4 * first, num_workers) + all_reduce_wire_bytes(4 * second, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Exchanged]:
         firsts = [self._first(each) for each in proposals]
         matrices = [number for number, each in enumerate(proposals) if self._factors(each.unit) is not None]
         announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
-        means, attendance = averaged(world, announced, header)
+        means, attendance = averaged(world, announced, weighing)
         exchanged = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # right for vectors
         unchanged: dict[int, Tensor] = {}
         signals = torch.stack([means[number][..., 0].isposinf().any() for number in matrices]).tolist() if matrices else []
         if again := [number for number, signal in zip(matrices, signals, strict=True) if signal]:
-            seconds, latest = averaged(world, [firsts[number] for number in again], header)
+            seconds, latest = averaged(world, [firsts[number] for number in again], weighing)
             attendance = latest.after(attendance)
             for number, mean in zip(again, seconds, strict=True):
                 if attendance.contributors:
                     means[number] = mean
-                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, header)
+                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, weighing)
                     attendance = latest.after(attendance)
         if matrices and attendance.contributors:
             pairs = [self._second(proposals[number], means[number]) for number in matrices]
-            factors, latest = averaged(world, [own for _, own in pairs], header)
+            factors, latest = averaged(world, [own for _, own in pairs], weighing)
             attendance = latest.after(attendance)
             for number, (p, own), factor in zip(matrices, pairs, factors, strict=True):
                 proposals[number].new["factor"].copy_(factor)

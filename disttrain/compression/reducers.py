@@ -72,8 +72,8 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
-    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterable[Exchanged]:
-        """Averages the proposals. All workers must call it for the same parameters. ``header`` is sent with each message."""
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterable[Exchanged]:
+        """Averages the proposals. All workers must call it for the same parameters. ``weighing`` is sent with each message."""
         raise NotImplementedError
 
 
@@ -90,14 +90,14 @@ class Gather(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
         payloads = [self.compressor.encode(each.to_send(), each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
         codec = Encoded(self.compressor, [(len(each.x), each.unit.numel) for each in proposals], proposals[0].sum_dtype)
-        rows, is_mean, attendance = world.exchange_update(Message(message, codec, header))
+        rows, is_mean, attendance = world.exchange_update(Message(message, codec, weighing))
         codec, shares = codec.of_the_mean if is_mean else codec, attendance.weights.shares
         weights = () if is_mean or shares is None else (shares,)  # a user's compressor may know nothing of them
         # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
@@ -133,8 +133,8 @@ class TwoPhase(Exchange):
         part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> Iterator[Exchanged]:
-        assert header.work is None, "vectors are scaled before two phases"
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
+        assert weighing.work is None, "vectors are scaled before two phases"
         to_servers = [self._for_servers(each, world.size) for each in proposals]
         parts = zip(proposals, taken_apart(world.transpose(as_message(to_servers)), to_servers), strict=True)
         means = [self._as_server(each, part, world) for each, part in parts]
@@ -184,9 +184,9 @@ class AllReduce(Exchange):
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], header: Header = PLAIN) -> list[Exchanged]:
+    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Exchanged]:
         own = [each.to_send().to(each.sum_dtype, copy=True) for each in proposals]
-        means, attendance = averaged(world, own, header)
+        means, attendance = averaged(world, own, weighing)
         return [as_sent(mean, each, attendance) for mean, each in zip(means, own, strict=True)]
 
 

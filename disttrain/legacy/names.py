@@ -348,6 +348,8 @@ NAMES = [
     ("training.config.yaml", "training.config.yaml", "Problem>ConfigProblem"),
     ("cli", "cli.commands.options", "Config Overrides Workers Restarts Step Gradients Buffers Run"),
     ("cli", "cli.commands", "app train join emulate plan simulate federated merge export report prepare show"),
+    ("cli", "cli.commands", "coordinate evaluate hub init invite list_runs new_run remove_run revoke status stop"),
+    ("cli", "cli.launch.exit_codes", "exit_code_of"),
     ("tasks.data.preparation", "tasks.data.pieces", "Piece>TextPiece"),
     ("worlds.world", "worlds.traffic", "EXPOSED timed_event"),
     ("cli.doctor", "cli.doctor", "Finding>Diagnosis"),
