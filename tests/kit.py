@@ -61,9 +61,12 @@ class WorkerFailed(AssertionError):
 
 @pytest.fixture(scope="session")
 def server() -> ForkServerContext:
-    """Where workers are forked from: a process that has torch in memory and no threads."""
+    """Where workers are forked from: a process that has torch in memory and no threads.
+
+    It has transformers and its kin too, if the collected tests import them.
+    """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.preloaded"])
+    context.set_forkserver_preload(["tests.preloaded", *["tests.preloaded_trainers"] * ("transformers" in sys.modules)])
     first = context.Process(target=int)  # the imports' seconds are nobody's time limit
     first.start()
     first.join()

@@ -9,6 +9,8 @@ preload(
     "tests.training.small_run",
     "hypothesis.strategies",
     "torch._dynamo",
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
     "torch.distributed.tensor",
     "torch.testing",
     "torch.utils.serialization",

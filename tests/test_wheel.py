@@ -12,15 +12,10 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[1]
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_init_and_train_in_an_empty_folder(tmp_path, source):
-    """The committed code comes from ``source``, and its dependencies from this environment. Downloads SmolLM2."""
+def test_init_and_train_in_an_empty_folder(tmp_path):
+    """pip builds a wheel of the committed code. The dependencies are this environment's. Downloads SmolLM2."""
     pip, installed, empty = [sys.executable, "-m", "pip", "--quiet"], tmp_path / "installed", tmp_path / "empty"
-    package = f"git+file://{ROOT}"
-    if source == "wheel":
-        subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", tmp_path, package], check=True)
-        (package,) = tmp_path.glob("*.whl")
-    subprocess.run([*pip, "install", "--no-deps", "--target", installed, package], check=True)
+    subprocess.run([*pip, "install", "--no-deps", "--target", installed, f"git+file://{ROOT}"], check=True)
     empty.mkdir()
 
     def python(*arguments):

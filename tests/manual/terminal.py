@@ -20,6 +20,7 @@ from torch.distributed.run import get_args_parser
 from disttrain.cli.emulation.network import check_machine
 from disttrain.core.errors import UserError
 from tests.cli.launch.launchers import ROOT, Launched
+from tests.huggingface_variables import set_variables
 from tests.kit import WorkerFailed, run_workers
 
 TIMEOUT_SECONDS = 400
@@ -130,8 +131,7 @@ def finished_runs():
 
 
 def _in_terminal(output, variables, ranks, function, arguments):
-    assert "huggingface_hub.constants" not in sys.modules, "it has read its variables already, and would not stay offline"
-    os.environ |= variables
+    set_variables(variables)
     for name in () if ranks else OF_A_RANK:
         del os.environ[name]
     with output.open("a") as file:

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.core.parameters import sha256_of
+from tests.huggingface_variables import set_variables
 
 STRATEGIES = {
     "ddp_cast": {},
@@ -24,7 +25,7 @@ TEXT = [f"{number} times {number} is {number * number}, and so it goes on." for 
 
 def quiet():
     """Keeps trainers from asking a hub, and from printing."""
-    os.environ |= {"HF_HUB_OFFLINE": "1", "TQDM_DISABLE": "1", "ACCELERATE_USE_CPU": "true"}
+    set_variables({"HF_HUB_OFFLINE": "1", "TQDM_DISABLE": "1", "ACCELERATE_USE_CPU": "true"})
     warnings.filterwarnings("ignore")
 
 
