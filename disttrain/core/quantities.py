@@ -38,7 +38,7 @@ RATE_UNIT = re.compile(r"([kmg])(bits?|bytes?|b|)(/s|/sec|ps|)", re.IGNORECASE)
 
 def parse_size(text: str) -> int:
     """Parses a size such as ``25MiB`` or ``64 kB`` to bytes."""
-    expected = f"must be a size such as 25MiB, 64kB or a number of bytes; known units: {', '.join(SIZES)}"
+    expected = f"must be a size such as 25MiB, 64kB or 512B; known units: {', '.join(SIZES)}"
     amount, unit = _split(text, expected)
     if not unit:
         raise ValueError(f"must be a size with a unit, such as {amount}MB or {amount}GB")

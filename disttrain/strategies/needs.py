@@ -23,16 +23,16 @@ class Capability(Enum):
 
 
 class Need(NamedTuple):
-    """A ``setting``, such as ``group_size=2``, that needs a facility. ``why`` and ``cure`` are clauses of the error message."""
+    """A ``setting``, such as ``group_size=2``, that needs a capability. ``why`` and ``cure`` are clauses of the error message."""
 
-    facility: Capability
+    capability: Capability
     setting: str
     why: str = ""
     cure: str = DEFAULT_CURE
 
 
 class Offer(NamedTuple):
-    """A kind of world. ``lacks`` maps each facility that it does not have to a clause for the error message."""
+    """A kind of world. ``lacks`` maps each capability that it does not have to a clause for the error message."""
 
     lacks: dict[Capability, str]
 
@@ -45,16 +45,16 @@ SHARDED = Offer({Capability.WHOLE_MODEL: "this one is sharded"})
 
 def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
     """Raises a ValueError for the first need that a world does not meet."""
-    for facility, setting, why, cure in needs:
-        if facility in offer.lacks:
+    for capability, setting, why, cure in needs:
+        if capability in offer.lacks:
             reason = f" ({why})" if why else ""
-            raise ValueError(f"{setting} needs {facility.value}{reason}, and {offer.lacks[facility]}: {cure}")
+            raise ValueError(f"{setting} needs {capability.value}{reason}, and {offer.lacks[capability]}: {cure}")
 
 
 def needs_of_compression(config: CompressedMeanConfig) -> Iterator[Need]:
-    for facility in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
+    for capability in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
         if config.reducer == "two_phase":
-            yield Need(facility, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
+            yield Need(capability, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
     if isinstance(config.compressor, PowerSGD):
         setting, cure = "the compressor power_sgd", "take another"
         yield Need(Capability.OTHERS_UPDATES, setting, "it compares the places of their zeros", cure)

@@ -69,7 +69,7 @@ class Choice(NamedTuple):
     """The present mode, and the steps at which workers measure again. It is equal on all workers.
 
     Attributes:
-        way: a :class:`ExchangeMode`.
+        mode: an :class:`ExchangeMode`.
         since: the step of the last choice.
         probe_at: the step in which workers choose next, after probing the link if necessary.
         report_from: the first step in which the next reports may be sent.

@@ -83,9 +83,9 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
 
     def needs(self) -> Iterator[Need]:
         yield from needs_of_groups(self.group_size, self.inner)
-        for facility in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
+        for capability in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
             if self.warmup_steps:
-                yield Need(facility, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
+                yield Need(capability, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
         yield from needs_of_compression(self)
         if not getattr(self.build(), "is_separable", False):
             yield Need(Capability.WHOLE_MODEL, f"name={self.name}")

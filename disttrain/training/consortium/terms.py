@@ -26,6 +26,7 @@ OWNERS_OWN = ("data.paths", "data.folders", "data.validation", "federated.waitin
 """The settings that are not published, so that the owner may change them at a restart."""
 FIXED = ("federated", "objective", "schedule", "training.seed", "training.trainable", "model.lora.rank", "model.lora.alpha")
 """The settings that a site cannot override."""
+OWNER_DECIDES = "is the same at all sites, and the run's owner decides it"
 FILES: Mapping[str, tuple[str, ...]] = {
     "data.paths": (), "data.folders": (), "data.validation": (), "data.tokenizer": ("bytes",),
     "data.chat_template": ("own", "plain"), "model.path": (), "training.initial_weights": (),
@@ -95,7 +96,7 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     """
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
     if fixed := [key for key in named if _is_in(key, FIXED) or key == "training"]:  # that section has fixed keys
-        raise UserError(f"{fixed[0]} is the same at all sites, and the run's owner decides it: leave it out")
+        raise UserError(f"{fixed[0]} {OWNER_DECIDES}: leave it out")
     _refuse_files(_flat(tree), named)
     with TemporaryDirectory() as place:
         (path := Path(place, "run.yaml")).write_text(_yaml(tree), encoding="utf-8")
@@ -105,7 +106,11 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
             if "data.paths" not in named and "data.paths" in str(error):
                 raise UserError('name this site\'s data after the line, such as "data.paths=[ours.jsonl]"') from None
             raise
-    _refuse_files(_settings(loaded.config), named)  # loading translates the keys of earlier releases
+    settings = _settings(loaded.config)
+    for key, value in _flat(tree).items():  # an override of a whole section replaces the fixed keys in it too
+        if key in FIXED and _is_in(key, named) and settings.get(key) != value:
+            raise UserError(f"{key} {OWNER_DECIDES}: override single keys of its section, and not the whole section")
+    _refuse_files(settings, named)  # loading translates the keys of earlier releases
     for source in getattr(loaded.config.model, "sources", []):  # an adapter on Hugging Face names its base model
         _refuse_files({"model.path": source.name}, named)
     check(loaded)

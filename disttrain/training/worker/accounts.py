@@ -34,7 +34,7 @@ class Account:
         first_step: the step from which bytes and seconds have been counted.
         earlier_tokens: the tokens that an elastic run had trained on before it was last started.
         has_trained: whether this worker ran forward and backward in the step that ended last.
-        figures: each site's latest validation on its own data, as far as it is known here.
+        site_validations: each site's latest validation on its own data, as far as it is known here.
     """
 
     def __init__(self, attached: Attachment, name: str, interface: InterfaceCounter | None = None) -> None:

@@ -13,7 +13,7 @@ class RunClock:
 
     Attributes:
         tokens: the tokens on which all workers together have trained.
-        aside: the seconds spent on evaluation and checkpoints, without the time that the worker waited for others.
+        overhead_seconds: the time of evaluations and checkpoints, without the time that the worker waited for others.
     """
 
     def __init__(self, timer: StepTimer) -> None:

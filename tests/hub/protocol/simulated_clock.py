@@ -10,6 +10,15 @@ import threading
 from disttrain.hub.protocol.clock import Clock
 
 
+class SettableClock(Clock):
+    """The system's clock, which a test can put forward. It also serves threads that wait by other means, as a lane's do."""
+
+    ahead = 0.0
+
+    def monotonic(self):
+        return super().monotonic() + self.ahead
+
+
 class SimulatedClock(Clock):
     def __init__(self):
         self._lock = threading.Lock()

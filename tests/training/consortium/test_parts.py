@@ -160,3 +160,11 @@ def test_a_damaged_last_round_does_not_shorten_a_repetition(tmp_path):
     (tmp_path / "summary.json").write_text('{"steps": 2}')
     with pytest.raises(UserError, match=r"round 2 of .* is missing or damaged"):
         recorded_clients(tmp_path, 3)
+
+
+@pytest.mark.parametrize("section", ["model.lora={rank: 4, alpha: 1}", "model.lora={rank: 4}", "model.lora=null"])
+def test_a_site_cannot_change_a_fixed_setting_by_replacing_its_section(section):
+    published = "federated: {}\nmodel: {name: huggingface, config: {model_type: llama}, lora: {rank: 4, alpha: 32}}\n"
+    assert terms.at_a_site(published, ["model.lora={rank: 4, alpha: 32, dropout: 0.1}"]).model.lora.dropout == 0.1
+    with pytest.raises(UserError, match=r"model\.lora\.(rank|alpha) is the same at all sites"):
+        terms.at_a_site(published, [section])

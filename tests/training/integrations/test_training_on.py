@@ -19,6 +19,7 @@ from disttrain.hub.store import joining
 from disttrain.recording.summary import summary_lines
 from disttrain.strategies import AutoConfig, ThinLinkConfig
 from disttrain.worlds.timer import Effort
+from tests.hub.protocol.simulated_clock import SettableClock
 from tests.hub.store.memory import Faults, FaultyStore, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
@@ -33,9 +34,11 @@ class Run:
         monkeypatch.chdir(folder)
         self.line, self.shared = joining.new_line(str(folder / "store")).text(), MemoryObjects()
         self.timeouts = Timeouts(silence=1.0, stuck=60, unreachable=60)
+        self.clock = SettableClock()
         self.sites, self._threads, self._training = [], ThreadPoolExecutor(MOST_SITES), []
         monkeypatch.setattr(joining, "open_store", lambda _: FaultyStore(MemoryStore(self.shared), seed=len(self.sites)))
         monkeypatch.setattr(Timeouts, "from_timeout", lambda _: self.timeouts)
+        monkeypatch.setattr("disttrain.hub.protocol.connection.Clock", lambda: self.clock)
 
     def add(self, strategy=EXACT, **settings):
         self.sites.append(Site(self.line, len(self.sites), strategy, **settings))
@@ -219,6 +222,22 @@ def test_beyond_the_limit_a_site_says_so_and_waits(run, monkeypatch, caplog):
     run.end()
     assert site.exchange.summary()["waits"]["too_long_alone"] > 0.25
     assert site.counted.tolist() == pytest.approx([1.0] * STEPS)
+
+
+def test_a_round_is_late_only_after_the_time_of_the_steps_that_it_was_to_overlap(run):
+    run.timeouts = Timeouts(silence=1.0, stuck=1e9, unreachable=1e9)
+    (site,) = run.together(1, AutoConfig(step_time="10min", link="1mbit", waits=False))
+    site.make_steps(20)
+    site.link.down, before = True, site.exchange.step
+    run.start(site)
+    time.sleep(0.5)
+    run.clock.ahead += 9 * 60
+    time.sleep(0.5)
+    assert site.exchange.step <= before + 2 * site.strategy.period < STEPS - 1
+    run.clock.ahead += 10 * 60 * (site.strategy.delay + 1)
+    wait_until(lambda: site.trained[-1] == STEPS - 1)
+    site.link.down = False
+    run.end()
 
 
 @pytest.mark.parametrize("waits", [False, True])
