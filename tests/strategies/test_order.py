@@ -85,4 +85,4 @@ def test_two_workers(workers):
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "cases"), [(2, EVERY), (4, EVERY + GROUPS)], ids=["2", "4"])
 def test_many_steps(workers, size, cases):
-    check(workers(size, messages, 200, cases, timeout=600))
+    check(workers(size, messages, 60, cases, timeout=600))

@@ -134,14 +134,12 @@ def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-def one_quick(quick, but):
-    others = [name for name in STRATEGIES if name not in (*but, quick)]
+def one_quick(quick, *others):
+    """`tests/strategies/test_table.py` runs every strategy through a hub. Here, one of each kind of state will do."""
     return [quick, *(pytest.param(name, marks=pytest.mark.slow) for name in others)]
 
 
-@pytest.mark.parametrize(
-    "strategy", one_quick("thin_link, muon", but=["local_sgd", "power_sgd", "thin_link, retimed"])
-)  # gloo sums in another order
+@pytest.mark.parametrize("strategy", one_quick("thin_link, muon", "thin_link, fragments", "co2", "dpsgd"))
 def test_without_a_loss_the_weights_are_those_of_an_ordinary_run(elastic, launched, config, tmp_path, strategy):
     settings = [*STRATEGIES[strategy], "training.steps=60"]  # several rounds, a checkpoint, and an end inside a round of 8
     launched(3, train, config, tmp_path / "ordinary", *settings)
@@ -193,7 +191,7 @@ def test_each_payload_is_uploaded_once_whoever_listens_and_its_bytes_are_counted
     assert [(each["step"], each["contributors"]) for each in rounds] == [(step, [0, 1, 2]) for step in (4, 8, 12, 16)]
 
 
-@pytest.mark.parametrize("strategy", one_quick("thin_link", but=["dpsgd", "quasi_global_momentum"]))
+@pytest.mark.parametrize("strategy", one_quick("thin_link", "thin_link, retimed", "co2", "overlap_local_sgd", "power_sgd"))
 def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step(elastic, config, tmp_path, strategy):
     settings = [*STRATEGIES[strategy], "training.steps=100000", "schedule={name: constant, warmup_ratio: 0}", "launch.timeout=6s"]
     run = elastic(3, until_told, config, tmp_path / "run", *settings)
@@ -216,7 +214,7 @@ def test_one_dies_one_joins_one_freezes_and_thaws_and_all_agree_after_every_step
         assert [step for step in common if diaries[2][step] != diaries[other][step]] == []
     summary = summary_of(tmp_path / "run")
     assert summary["status"] == "finished"
-    assert summary["validation_accuracy"] > {"one_byte": 0.2, "co2": 0.7, "slowmo": 0.7}.get(strategy, 0.85)
+    assert summary["validation_accuracy"] > (0.7 if strategy == "co2" else 0.85)
     assert summary["lost_workers"].keys() == {"0"}
 
 

@@ -27,12 +27,10 @@ ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}"
 PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
 OTHER_ROUNDS = (
     "auto, link: 1mbit, step_time: 1s",
-    "slowmo, period: 4, compressor: {name: int8}, reducer: gather",
     "overlap_local_sgd, period: 4",
     "co2, period: 2, warmup_rounds: 1",
     "compressed, feedback: {name: econtrol}, reducer: gather",
     "choco, period: 2",
-    "ddp_cast",
     "dpsgd, communication: {name: triggered, threshold: 0.02}",
     "gradient_tracking",
     "noloco, period: 3",

@@ -10,6 +10,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
+import time
+import weakref
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -17,17 +21,20 @@ from types import SimpleNamespace
 
 from disttrain.cli import main
 from disttrain.cli.launch import supervision
+from tests.huggingface_variables import set_variables
 
 
 def _run(program, output, errors, environment):
     """``output`` and ``errors`` are file descriptors."""
     os.environ.clear()
-    os.environ |= environment
+    set_variables(environment)
     os.dup2(output, 1)
     os.dup2(errors, 2)
     # By lines: a fork would write once more what its parent has written, but not yet sent.
     sys.stdout, sys.stderr = (open(stream, "w", buffering=1, closefd=False) for stream in (1, 2))  # noqa: SIM115
     sys.__stderr__, code = sys.stderr, 0
+    for inherited in list(weakref.finalize._registry):  # torch's would take a second to unregister its operators
+        inherited.atexit = False
     try:
         program()
     except SystemExit as end:
@@ -101,6 +108,7 @@ class _ForkedPython:
 
     def __init__(self, command, env, stdin, stdout, stderr, preexec_fn, process_group):
         program = partial(_run_python, command[2:])
+        _wait_until_other_threads_sleep()
         self.returncode, self.pid = None, os.fork()
         if self.pid == 0:
             if process_group is not None:
@@ -123,6 +131,18 @@ class _ForkedPython:
 
     def terminate(self):
         self.send_signal(signal.SIGTERM)
+
+
+def _wait_until_other_threads_sleep(seconds=5.0):
+    """A thread that runs may hold a lock, such as one of OpenSSL's, which nobody would ever release in a fork."""
+
+    def runs(task):
+        with suppress(OSError):  # it has just ended
+            return int(task.name) != threading.get_native_id() and (task / "stat").read_text().rsplit(")", 1)[1][1] != "S"
+
+    deadline = time.monotonic() + seconds
+    while any(map(runs, Path("/proc/self/task").iterdir())) and time.monotonic() < deadline:
+        time.sleep(0.01)
 
 
 def _run_python(arguments):

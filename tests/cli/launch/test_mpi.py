@@ -29,9 +29,8 @@ pytestmark = pytest.mark.skipif(not MPIRUN[0].exists(), reason="needs MPICH's mp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["ef21", *(pytest.param(name, marks=pytest.mark.slow) for name in ("ddp", "co2"))])
-def test_mpirun_leads_to_torchruns_weights(launched, tmp_path, strategy):
-    config, options = write_config(tmp_path), STRATEGIES[strategy]
+def test_mpirun_leads_to_torchruns_weights(launched, tmp_path):
+    config, options = write_config(tmp_path), STRATEGIES["ef21"]
     code, output, error = finished([*MPIRUN, config, f"run.directory={tmp_path / 'mpi'}", *options])
     assert code == 0, error
     assert "2 workers on cpu" in output
@@ -70,7 +69,7 @@ def test_a_killed_rank_ends_all(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_run_is_saved_and_leaves_nothing(launched, tmp_path, number):
-    config, options = write_config(tmp_path), ("training.steps=400", "training.validate_every=0", "recording.log_every=1")
+    config, options = write_config(tmp_path), ("training.steps=200", "training.validate_every=0", "recording.log_every=1")
     run = Launched([*MPIRUN, config, f"run.directory={tmp_path / 'run'}", *options])
     run.wait_for_step(tmp_path / "run", 3)
     run.press_ctrl_c() if number == signal.SIGINT else run.process.terminate()

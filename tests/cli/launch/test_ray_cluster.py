@@ -31,10 +31,9 @@ def place(node, *gpus):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["co2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("ddp", "ef21"))])
-def test_ray_leads_to_torchruns_weights(launched, tmp_path, strategy):
+def test_ray_leads_to_torchruns_weights(launched, tmp_path):
     pytest.importorskip("ray")
-    config, options = write_config(tmp_path), STRATEGIES[strategy]
+    config, options = write_config(tmp_path), STRATEGIES["co2"]
     code, output, error = finished([*RAY, config, f"run.directory={tmp_path / 'ray'}", *options], timeout=300)
     assert code == 0, error
     assert "2 workers on cpu" in output

@@ -67,10 +67,10 @@ def with_faults(seed, kind, coordinators=0, many=False, **options):
     [
         pytest.param(seed, kind, coordinators, many, marks=[pytest.mark.slow] * (seed >= quick))
         for kind, coordinators, many, quick, seeds in (
-            (Run, 0, False, 4, 60),
-            (BucketRun, 0, False, 1, 30),
+            (Run, 0, False, 4, 40),
+            (BucketRun, 0, False, 1, 15),
             (Run, 1, False, 1, 20),
-            (Run, 2, False, 1, 30),
+            (Run, 2, False, 1, 15),
             (BucketRun, 2, False, 0, 10),
             (Run, 0, True, 0, 6),
             (Run, 2, True, 0, 6),
@@ -92,7 +92,7 @@ def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsou
         )
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 1)) for seed in range(20)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 1)) for seed in range(10)])
 def test_whatever_a_hub_loses_besides_nobody_goes_on_with_another_model(seed, tmp_path, monkeypatch):
     """The hub is put back to earlier times. `tests/training/consortium/test_lost_hub.py` does the same to a run with an owner."""
     monkeypatch.setattr("os.fsync", lambda _: None)

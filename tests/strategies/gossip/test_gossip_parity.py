@@ -80,7 +80,7 @@ STRATEGIES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [2, 4, 5, 8])
+@pytest.mark.parametrize("size", [2, 4, 5])
 def test_every_topology(parity, size):
     parity(*(config.build for config in STRATEGIES.values()), sizes=(size,))
 

@@ -59,7 +59,7 @@ def test_stop_ends_a_run_on_a_full_hub_with_the_model_of_its_last_record(study, 
         fill(study, but)
         study.release()
         wait_until(lambda: fetch_view(open_store(study.owner), BRISK).state == "hub_full")
-        outcome = stop(open_store(study.owner), BRISK)
+        outcome = stop(open_store(study.owner), Timeouts(silence=6))  # a busy machine needs seconds to read the records
         assert outcome.is_over
         ended(owner, STOPPED)
         for site in sites:

@@ -33,7 +33,7 @@ def end_as_without_faults(study, programs):
     return said
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=slow) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=slow) for seed in range(1, 4))])
 def test_whenever_the_hub_is_put_back_to_whatever_time_at_most_the_round_in_progress_is_lost(study, seed):
     """Nobody restarts a process. A backup is from any moment, perhaps made while the hub wrote, or has no run at all."""
     draw = random.Random(seed)

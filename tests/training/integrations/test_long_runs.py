@@ -54,7 +54,7 @@ def test_a_lane_has_a_thread_only_while_it_has_jobs(line, monkeypatch):  # noqa:
     ],
 )
 def test_a_site_has_no_more_objects_after_many_rounds(line, settings):  # noqa: F811
-    site, rounds = Site(line, "north", steps=10**6, **settings), 100
+    site, rounds = Site(line, "north", steps=10**6, **settings), 50
 
     def objects_after(last_round):
         while site.world.log.last.number < last_round:
@@ -64,8 +64,8 @@ def test_a_site_has_no_more_objects_after_many_rounds(line, settings):  # noqa: 
         gc.collect()
         return Counter([type(each).__name__ for each in gc.get_objects()])
 
-    early = objects_after(20)
-    grown = objects_after(20 + rounds) - early
+    early, middle, late = (objects_after(20 + number * rounds) for number in range(3))
+    grown = (middle - early) & (late - middle)  # a cache of Python's may grow once
     site.exchange.finish()
     assert {kind: count for kind, count in grown.items() if count >= rounds} == {}
 

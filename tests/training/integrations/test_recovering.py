@@ -65,4 +65,4 @@ def test_all_processes_of_a_site_last_until_a_long_round_brings_it_back(workers,
 def test_all_processes_of_a_site_that_diverges_say_why(workers, tmp_path: Path) -> None:
     first, second = workers(2, in_a_site_of_two, tmp_path, new_line(str(tmp_path / "store")).text(), 4, range(2, 64))
     assert first == second
-    assert first.startswith("Diverged")
+    assert first.startswith("SiteDiverged")

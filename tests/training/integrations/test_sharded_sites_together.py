@@ -30,7 +30,7 @@ OPTIMIZERS = {
 pytestmark = [pytest.mark.slow, pytest.mark.multiprocess]
 
 
-def process(folder, line, rank, size, kind, fault, seed, strategy):
+def process(folder, line, rank, size, kind, fault, seed, strategy, pace):
     """Goes slowly while it is alone. Its ``fault`` comes a few steps after the file ``go`` does."""
     from torch.distributed.fsdp import fully_shard
 
@@ -43,7 +43,7 @@ def process(folder, line, rank, size, kind, fault, seed, strategy):
         for part in (model[2], model):
             fully_shard(part)
     optimizer = OPTIMIZERS[kind](build_param_groups(model))
-    exchange = disttrain.attach(model, optimizer, strategy, steps=STEPS, join=line)
+    exchange = disttrain.attach(model, optimizer, strategy, steps=STEPS, join=line, pace=pace)
     world, since_go = hub_of(exchange.world), 0
     if fault == "outage" and not rank:
         cut_the_link(world, lambda: 5 < since_go <= 55)
@@ -73,10 +73,10 @@ class Sites:
     def __init__(self, server, folder):
         self.server, self.folder, self.line, self.processes = server, folder, new_line(str(folder / "store")).text(), {}
 
-    def start(self, name, size, kind, fault=None, seed=None, strategy="auto"):
+    def start(self, name, size, kind, fault=None, seed=None, strategy="auto", pace="auto"):
         """Returns once a round has had all sites."""
         (folder := self.folder / name).mkdir(exist_ok=True)
-        rest = size, kind, fault, size if seed is None else seed, strategy
+        rest = size, kind, fault, size if seed is None else seed, strategy, pace
         self.processes[name] = [
             self.server.Process(target=process, args=(folder, self.line, rank, *rest)) for rank in range(size)
         ]
@@ -156,8 +156,8 @@ def test_a_sharded_site_trains_through_an_outage(sites):
 
 
 def test_a_site_with_one_spoiled_shard_is_left_out_and_recovers(sites):
-    sites.start("a", 1, "adamw")
-    sites.start("b", 2, "adamw", "nan")
+    sites.start("a", 1, "adamw", pace="equal")  # on a busy machine, b would skip its steps, and send no update to refuse
+    sites.start("b", 2, "adamw", "nan", pace="equal")
     assert [each["recoveries"] for each in sites.finish()] == [0, 1]
 
 

@@ -24,7 +24,7 @@ def trainer(folder, **options):
     settings = {"max_steps": STEPS, "learning_rate": 1e-2, "save_strategy": "no", "report_to": "none", "disable_tqdm": True}
     arguments = transformers.TrainingArguments(folder, dataloader_pin_memory=False, **settings, **options)
     rows = [{"inputs": each} for each in samples(0, 512)]
-    return transformers.Trainer(import_module("disttrain.cli.selftest.trainer").Model(), arguments, train_dataset=rows)
+    return transformers.Trainer(import_module("disttrain.cli.selftest.trainer").TinyModel(), arguments, train_dataset=rows)
 
 
 def on_a_t4(folder, optimizer):

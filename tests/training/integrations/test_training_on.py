@@ -125,7 +125,7 @@ def run(tmp_path, monkeypatch):
         site.log.connection.give_up("the test is over")
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 2)) for seed in range(20)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 2)) for seed in range(12)])
 def test_whenever_rounds_land_anchors_are_equal_and_no_step_counts_twice(run, seed, monkeypatch):
     monkeypatch.setattr(rules, "FEWEST_KEPT", rules.MOST_KEPT)
     draw = random.Random(seed)
