@@ -131,7 +131,9 @@ def test_two_trl_trainers_share_schedule_end_and_adapter_but_not_their_batches(l
     first, second = launched(2, with_trl, tmp_path, line, timeout=400)
     assert first[:2] == second[:2] == (first[0], STEPS)
     assert min(second[2]) > JOINS_AT - 8
-    assert second[2] == {step: first[2][step] for step in second[2]}
+    common = first[2].keys() & second[2].keys()  # under auto, a site that a busy machine slows down skips steps
+    assert common
+    assert {step: second[2][step] for step in common} == {step: first[2][step] for step in common}
     assert first[3] != second[3]
     assert (first[4]["status"], first[4]["workers"], first[4]["lost_workers"]) == ("finished", 2, {})
     assert (tmp_path / "1" / f"checkpoint-{STEPS}" / "adapter_model.safetensors").exists()
