@@ -134,6 +134,8 @@ def test_two_trl_trainers_share_schedule_end_and_adapter_but_not_their_batches(l
     common = first[2].keys() & second[2].keys()  # under auto, a site that a busy machine slows down skips steps
     assert common
     assert {step: second[2][step] for step in common} == {step: first[2][step] for step in common}
+    for rates in (first[2], second[2]):
+        assert rates == pytest.approx({step: first[2][0] * (1 - step / STEPS) for step in rates}), "the Trainer's linear decay"
     assert first[3] != second[3]
     assert (first[4]["status"], first[4]["workers"], first[4]["lost_workers"]) == ("finished", 2, {})
     assert (tmp_path / "1" / f"checkpoint-{STEPS}" / "adapter_model.safetensors").exists()
