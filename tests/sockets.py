@@ -5,28 +5,33 @@ import os
 import socket
 import struct
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
+
+import torch.distributed as dist
 
 
 def bytes_sent():
     """By this process through its TCP connections, as the kernel counts them, without what a busy machine sent twice.
 
-    Not the loopback interface's counter, to which every other process on the machine adds. A connection that has been closed
-    keeps its last count. Otherwise collecting an earlier run's process group would lower the total during a measurement.
+    Not the loopback interface's counter, to which every other process on the machine adds.
     """
+    total = 0
     for place in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):  # the descriptor of this very listing
-            if (name := os.readlink(place)).startswith("socket:"):
+            if os.readlink(place).startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(place.name))) as connection:
-                    _last_counts()[name] = bytes_sent_by(connection)
-    return sum(_last_counts().values())
+                    total += bytes_sent_by(connection)
+    return total
 
 
-@cache
-def _last_counts():
-    """The bytes of each socket, by its inode. It is no global dict, whose growth would make the kit replace a worker."""
-    return {}
+def bytes_sent_at_the_end():
+    """As ``bytes_sent``, for the last count of a case. All workers call it, and none returns before all have counted.
+
+    A worker that has ended its case disconnects, and its peers' connections to it leave their counts.
+    """
+    sent = bytes_sent()
+    dist.barrier()
+    return sent
 
 
 def bytes_sent_by(connection):

@@ -1,20 +1,21 @@
 """The kernel's count of sent bytes, against which other tests check ours."""
 
-import socket
+import time
 
-from tests.sockets import bytes_sent
+import pytest
+import torch
+import torch.distributed as dist
 
-
-def counted_while_a_connection_closes():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        earlier, later = (socket.create_connection(server.getsockname()) for _ in range(2))
-        earlier.sendall(bytes(5000))
-        before = bytes_sent()
-        earlier.close()
-        with later:
-            later.sendall(bytes(300))
-            return bytes_sent() - before
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 
 
-def test_a_connection_that_closes_during_a_measurement_takes_nothing_away(launched):
-    assert launched(1, counted_while_a_connection_closes) == [300]
+def counted_late_by_one(world):
+    before = bytes_sent()
+    dist.all_reduce(torch.ones(100_000))
+    dist.barrier()
+    time.sleep(world.rank / 2)
+    return bytes_sent_at_the_end() - before
+
+
+def test_a_worker_that_counts_after_its_peer_is_done_finds_all_bytes(workers):
+    assert workers(2, counted_late_by_one) == pytest.approx([400_000, 400_000], rel=0.02)

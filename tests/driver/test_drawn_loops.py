@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler, swa_utils
 
 import disttrain
 from tests.driver.loops import all_equal, flat, results_of
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 
 STEPS, WIDTH = 10, 128
 STRATEGIES = {
@@ -139,7 +139,11 @@ def trained(loop, strategy):
         told = exchange.traffic.wire_bytes - told
     dist.barrier()
     found = {"weights": flat(module), "average": flat(average), "other": flat(other), "code": module.code}
-    return found | {"sent": bytes_sent() - sent, "told": told, "largest": float(module.head.weight.detach().abs().max())}
+    return found | {
+        "sent": bytes_sent_at_the_end() - sent,
+        "told": told,
+        "largest": float(module.head.weight.detach().abs().max()),
+    }
 
 
 def assert_true_bytes(worker):

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.errors import UserError
 from tests.driver.loops import adamw, all_equal, flat, logged, loss, results_of, small_model, train
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 
 results = results_of(2)
 
@@ -60,7 +60,7 @@ def with_an_optimizer(kind, name):
         if exchange:
             exchange.finish()
     dist.barrier()
-    return flat(model), exchange and (bytes_sent() - sent) / exchange.traffic.wire_bytes, said
+    return flat(model), exchange and (bytes_sent_at_the_end() - sent) / exchange.traffic.wire_bytes, said
 
 
 def test_zero_works_where_gradients_are_averaged_and_its_bytes_are_counted(results):

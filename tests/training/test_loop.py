@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.recording.run_folder import read_metrics
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent_at_the_end
 from tests.training.small_run import NORMED, PREFERENCE, norm_statistics, train, write_config
 
 
@@ -117,8 +117,7 @@ def train_and_count(config, directory, *overrides):
     """The summary's count, and the kernel's."""
     summary = train(config, directory, *overrides)[1]
     dist.barrier()  # all have sent everything
-    sent = bytes_sent()
-    dist.barrier()  # a worker that ended would take its peers' connections along
+    sent = bytes_sent_at_the_end()
     return summary and summary["wire_bytes"], sent
 
 

@@ -12,7 +12,7 @@ from disttrain.core.parameters import sha256_of
 from disttrain.worlds import same_start
 from disttrain.worlds.same_start import make_equal, sync_initial_state
 from tests.kit import _in_world, run_workers
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 
 BASE_BYTES = 4 * 512 * 512
 
@@ -82,7 +82,7 @@ def outcomes(world):
             "before": before,
             "after": digest(module),
             "counted": world.traffic.wire_bytes - counted,
-            "sent": bytes_sent() - sent,
+            "sent": bytes_sent_at_the_end() - sent,
             "said": [record.getMessage() for record in handler.buffer],
             "A": module.lora_A["default"].weight.detach(),
             "turned": module.turned,

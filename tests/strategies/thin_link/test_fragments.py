@@ -22,7 +22,7 @@ from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 from tests import parity
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.strategies.local_updates.drive import GAMMA, begun, close, layout_of, local_step, quadratic, recorded, run, start
 
 SHAPES = st.lists(st.lists(st.integers(0, 9), max_size=3), min_size=1, max_size=6)
@@ -267,7 +267,7 @@ def counted_and_sent(world):
         strategy.x.mul_(0.99)
         strategy.after_step()
     strategy.settle()
-    return 3 * strategy._round_bytes, world.traffic.wire_bytes - counted, bytes_sent() - sent
+    return 3 * strategy._round_bytes, world.traffic.wire_bytes - counted, bytes_sent_at_the_end() - sent
 
 
 def test_bytes_agree_with_the_kernels_count(workers):

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.training.integrations.hosts import said
 
 STEPS = 8
@@ -185,7 +185,7 @@ def first_broadcasts(world):
         weights = flat(module)
         train(model, optimizer)
         exchange.finish()
-        found[init_sync] = weights, bytes_sent() - before, received(), timeout
+        found[init_sync] = weights, bytes_sent_at_the_end() - before, received(), timeout
     return found
 
 

@@ -15,7 +15,7 @@ import disttrain
 from disttrain.core.parameters import sha256_of
 from disttrain.recording.report.reading import read_run
 from tests.kit import _call, run_workers
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.training.integrations.hosts import digest, outcome, rank, run_situations, said
 
 pytestmark = pytest.mark.slow
@@ -108,7 +108,7 @@ def observed(folder, **options):
         "saved": {int(path.stem.removeprefix("step=")): in_checkpoint(path) for path in folder.glob("*.ckpt")},
         "result": sha256_of(module.net.state_dict()),
         "weights": digest(module),
-        "sent": bytes_sent() - before,
+        "sent": bytes_sent_at_the_end() - before,
         "counted": exchange.attached.strategy.world.traffic.wire_bytes,
         "said": received(),
         "folder": folder,
@@ -191,7 +191,7 @@ def after_the_fit(folder):
     module.net[2].bias.data.fill_(rank())
     trainer.test(module, loader, verbose=False)
     trainer.validate(module, loader, verbose=False)
-    return bytes_sent() - before, module.net[2].bias.tolist()
+    return bytes_sent_at_the_end() - before, module.net[2].bias.tolist()
 
 
 def test_testing_sends_only_what_differs(pair):

@@ -8,7 +8,7 @@ import torch
 import disttrain
 from disttrain.optim import MuonConfig
 from disttrain.training.integrations.first_broadcast import without_broadcast
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.training.integrations.hosts import STRATEGIES, digest, llama, quiet, rank, said, tokens
 
 
@@ -220,7 +220,7 @@ def started(prepare):
     model.frozen = torch.nn.Parameter(torch.ones(500_000), requires_grad=False)
     received, before = said(), bytes_sent()
     exchange = disttrain.attach(*prepare(model, torch.optim.SGD(model.parameters())), "thin_link")
-    return digest(exchange.finish()), bytes_sent() - before, received()
+    return digest(exchange.finish()), bytes_sent_at_the_end() - before, received()
 
 
 def first_broadcasts():

@@ -14,7 +14,7 @@ from disttrain.strategies import LocalSGDConfig
 from disttrain.training.config import RunConfig
 from disttrain.training.worker.assembly import assemble
 from tests.optim.test_dtensors import mesh_of
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.training.integrations.hosts import said
 from tests.training.integrations.test_fixed_sites import TWO_BY_TWO, sharded, site_and_mesh
 from tests.training.integrations.test_sharded_site import a_line
@@ -60,7 +60,7 @@ def counted_and_sent(world, hosts, prepare=lambda model: None):
         model(torch.ones(1, 512)).sum().backward()
         optimizer.step()
     exchange.finish()
-    return exchange.summary()["wire_bytes"], bytes_sent() - before, words()
+    return exchange.summary()["wire_bytes"], bytes_sent_at_the_end() - before, words()
 
 
 @slow

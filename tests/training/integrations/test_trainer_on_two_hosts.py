@@ -16,7 +16,7 @@ from disttrain.optim import MuonConfig
 from disttrain.recording.report import report_on
 from disttrain.recording.report.reading import read_run
 from tests.kit import _call, run_workers
-from tests.sockets import bytes_sent
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.training.integrations.hosts import (
     as_a_host,
     callback,
@@ -101,7 +101,7 @@ def with_lora(folder, base_seed, checkpoint=None):
     torch.distributed.barrier()  # all that was sent has arrived
     return {
         "before the first step": at_steps[0] - before,
-        "sent": bytes_sent() - before,
+        "sent": bytes_sent_at_the_end() - before,
         "counted": exchange.attached.strategy.world.traffic.wire_bytes,
         "model": sha256_of(dict(model.named_parameters())),
         "said": received(),
