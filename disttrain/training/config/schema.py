@@ -194,7 +194,7 @@ class LaunchConfig(Config):
     debug: bool = False
     """Check that all workers make the same exchanges, and that strategies follow the rules. This is slower."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto: GPUs if every worker of the run has one to itself, else CPUs."""
+    """auto: GPUs if every worker of the run has one to itself, else CPUs. A simulation uses a GPU only with cuda."""
     emulated_step_time: Annotated[Duration, Field(gt=0)] | None = None
     """Let each step sleep this long in place of forward and backward. The exchange is real, but nothing is learned. null:
     compute."""

@@ -76,7 +76,7 @@ class Engine:
         gradients[list(skipping)] = 0
         gradients = self._reduce(gradients)
         self.gradient_norms = self._clip(gradients)
-        finite = (self.gradient_norms < float("inf")).expand(len(self.replicas))
+        finite = (self.gradient_norms < float("inf")).cpu().expand(len(self.replicas))
         proceed = self.strategy.before_step()
         moves = finite if proceed else torch.zeros_like(finite)
         self.optimizer.step(gradients, moves, skipping)

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from itertools import pairwise
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -22,6 +22,7 @@ from disttrain.core.parameters import training_mode
 from disttrain.core.random import Stream, key
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
+from disttrain.training.builtin_loop.reading import to_device
 from disttrain.training.simulation.replicas import Replicas
 
 Method: TypeAlias = Literal["vmap", "loop"]
@@ -41,6 +42,32 @@ class ModuleLoss(nn.Module):
         return self.objective(self.module, inputs, targets)
 
 
+class GeneratorStates(NamedTuple):
+    """The states of torch's generators from which a model draws: the CPU's, and that of the current GPU if the model is there."""
+
+    cpu: Tensor
+    gpu: Tensor | None
+
+    @classmethod
+    def of(cls, device: torch.device) -> "GeneratorStates":
+        return cls(torch.get_rng_state(), torch.cuda.get_rng_state() if device.type == "cuda" else None)
+
+    @classmethod
+    def seeded(cls, seed: int, device: torch.device) -> "GeneratorStates":
+        if device.type == "cuda":
+            torch.cuda.manual_seed(seed)
+        return cls.of(device)._replace(cpu=torch.Generator().manual_seed(seed).get_state())
+
+    def restore(self) -> None:
+        torch.set_rng_state(self.cpu)
+        if self.gpu is not None:
+            torch.cuda.set_rng_state(self.gpu)
+
+    def differs_from(self, other: "GeneratorStates") -> bool:
+        pairs = zip(self, other, strict=True)
+        return any(ours is not None and theirs is not None and not torch.equal(ours, theirs) for ours, theirs in pairs)
+
+
 class WorkerGradients:
     """Fills ``replicas.g`` with every worker's gradient, for ``chunk`` workers at a time.
 
@@ -57,7 +84,8 @@ class WorkerGradients:
     ) -> None:
         self._replicas, self._objective, self._seed, self._chunk, self._autocast = replicas, objective, seed, chunk, autocast
         self._loss = ModuleLoss(replicas.template, objective)
-        self._generators: list[Tensor] = []  # each worker's state, if the model draws random numbers
+        self._device = replicas.x.device
+        self._generators: list[GeneratorStates] = []  # each worker's state, if the model draws random numbers
         self.method: Method = "loop"
 
     def __call__(self, inputs: Tensor, targets: Tensor, passes: int = 1, accumulate: bool = False) -> Tensor:
@@ -85,7 +113,7 @@ class WorkerGradients:
     def of_passes(self, worker: int, passes: Iterable[tuple[Tensor, Tensor, float]]) -> Tensor:
         """Returns one worker's loss, and writes its gradient. Each pass has inputs, targets and the divisor of its loss."""
         self._replicas.g[worker].zero_()
-        return sum((self._backward(worker, *each) for each in passes), torch.zeros(()))
+        return sum((self._backward(worker, *each) for each in passes), torch.zeros((), device=self._device))
 
     def at(self, x: Tensor, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Returns mean losses ``[L]`` and new gradients ``[L, d]`` of models ``x [L, d]``, whose rows have no padding.
@@ -104,7 +132,7 @@ class WorkerGradients:
         losses = []
         for worker, batch in enumerate(zip(inputs, targets, strict=True)):
             with training_mode(module := self._replicas.module(worker), False), self._autocast():
-                losses.append(self._objective(module, *batch))
+                losses.append(self._objective(module, *to_device(self._device, batch)))
         return torch.stack(losses)
 
     def choose(self, inputs: Tensor, targets: Tensor, method: Method | None = None) -> str:
@@ -114,7 +142,7 @@ class WorkerGradients:
         simulated, or not by this method.
         """
         draws, size = self._draws_randomly(inputs[0], targets[0]), sum(p.numel() for p in self._loss.parameters())
-        self._generators = [torch.get_rng_state()] * len(self._replicas) if draws else []
+        self._generators = [GeneratorStates.of(self._device)] * len(self._replicas) if draws else []
         self.reseed(key(self._seed, Stream.WORKER, 0, torch.arange(len(self._replicas))))  # as `core/random.py` does in a process
         self.method = method or ("vmap" if size < LARGE_PARAMETERS else "loop")
         reason = f"fastest for {size:,} parameters" if method is None else "as asked"
@@ -132,20 +160,20 @@ class WorkerGradients:
     def reseed(self, keys: Tensor) -> None:
         """Reseeds the first rows' generators with ``keys``, int64 ``[L]``; does nothing if the model draws no random numbers."""
         for row, own in enumerate(keys.tolist() if self._generators else ()):
-            self._generators[row] = torch.Generator().manual_seed(own).get_state()
+            self._generators[row] = GeneratorStates.seeded(own, self._device)
 
     # --- the two methods ---------------------------------------------------------------------------------------------
 
     def _backward(self, worker: int, inputs: Tensor, targets: Tensor, passes: float) -> Tensor:
         if self._generators:
-            torch.set_rng_state(self._generators[worker])
+            self._generators[worker].restore()
         with self._autocast():
-            loss = self._objective(self._replicas.module(worker), inputs, targets)
+            loss = self._objective(self._replicas.module(worker), *to_device(self._device, (inputs, targets)))
         if passes > 1:
             loss = loss / passes
         loss.backward()  # type: ignore[no-untyped-call]
         if self._generators:
-            self._generators[worker] = torch.get_rng_state()
+            self._generators[worker] = GeneratorStates.of(self._device)
         return loss.detach()
 
     def _by_vmap(
@@ -160,6 +188,7 @@ class WorkerGradients:
             return value / passes if passes > 1 else value
 
         buffers = {name: stacked[rows] for name, stacked in self._replicas.buffers.items()}
+        inputs, targets = to_device(self._device, (inputs, targets))
         gradients, losses = vmap(grad_and_value(loss))(dict(self._replicas.layout.named(x)), buffers, inputs, targets)
         return losses, gradients
 
@@ -184,12 +213,12 @@ class WorkerGradients:
         if a trainable parameter gets no gradient. A real process would never step that parameter, but here the optimizer would
         step it with a gradient of zero.
         """
-        module, before, others = self._replicas.fresh_module(), torch.get_rng_state(), _other_generators()
+        module, before, others = self._replicas.fresh_module(), GeneratorStates.of(self._device), _other_generators()
         with self._autocast():
-            loss = self._objective(module, inputs, targets)
-        draws = not torch.equal(before, torch.get_rng_state())
+            loss = self._objective(module, *to_device(self._device, (inputs, targets)))
+        draws = before.differs_from(GeneratorStates.of(self._device))
         loss.backward()  # type: ignore[no-untyped-call]
-        torch.set_rng_state(before)
+        before.restore()
         if others != _other_generators():
             raise UserError("the model draws from Python's or numpy's generator, which simulated workers share: use torch's")
         for name, parameter in module.named_parameters():

@@ -3,7 +3,6 @@
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
-import torch
 from torch import nn
 
 from disttrain.core.errors import users_mistakes
@@ -21,6 +20,7 @@ from disttrain.training.worker.counters import RunClock
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
+from disttrain.worlds.world import CPU
 
 
 class Diverged(RuntimeError):
@@ -35,6 +35,7 @@ class InProcessRun(ABC):
     """
 
     mode: ClassVar[str]
+    device = CPU
 
     def __init__(self, config: RunConfig, folder: RunFolder, stop_request: StopRequest, total_steps: int) -> None:
         config = config.pinned(load_config(folder.config).config if folder.config.is_file() else None)
@@ -52,7 +53,7 @@ class InProcessRun(ABC):
 
     def build_model(self) -> nn.Module:
         """Builds the initial model, the same as in a run of processes, and passes it to the objective's ``begin``."""
-        module = first_model(self.config, self.corpus.task)
+        module = first_model(self.config, self.corpus.task, self.device)
         self.objective = self.objective.begin(module)
         return module
 
@@ -136,7 +137,7 @@ class InProcessRun(ABC):
         self.save()  # after the record, so that a resumed run does not log the same losses again
         module, last = self.result(), self._recorder.last | measured
         export_weights(module, self.folder.weights)
-        summary = summary_of(self.completed, self.steps_made, last, module, torch.device("cpu")) | {
+        summary = summary_of(self.completed, self.steps_made, last, module, self.device) | {
             "mode": self.mode,
             "tokens": self.clock.tokens,
             "seconds": self.clock.seconds,
@@ -150,9 +151,13 @@ class InProcessRun(ABC):
 
 def cpu_only(launch: LaunchConfig, who: str) -> list[str]:
     """Returns a problem for each setting of ``launch`` that a run inside this process, without a GPU, would ignore."""
+    needs_a_gpu = launch.device == "cuda" or launch.backend == "nccl"
+    return [f"launch: {who} on the CPU: remove device=cuda and backend=nccl"] * needs_a_gpu + ignored_emulation(launch)
+
+
+def ignored_emulation(launch: LaunchConfig) -> list[str]:
+    """Returns a problem for each emulated time, which a run inside this process would ignore."""
     problems = []
-    if launch.device == "cuda" or launch.backend == "nccl":
-        problems.append(f"launch: {who} on the CPU: remove device=cuda and backend=nccl")
     if launch.emulated_step_time is not None:
         problems.append("launch.emulated_step_time: compute is real here; it is `disttrain emulate` that can pretend to compute")
     if launch.emulated_sample_time is not None:

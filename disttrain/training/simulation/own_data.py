@@ -17,6 +17,7 @@ from disttrain.tasks.data import Corpus, Dataset
 from disttrain.tasks.data.base import ClassificationTask, Task
 from disttrain.tasks.objectives import Objective
 from disttrain.training.config import RunConfig
+from disttrain.worlds.world import CPU
 
 PIECE = 512
 """The number of samples in one forward pass, when a gradient or losses over all of a client's data are needed."""
@@ -26,10 +27,10 @@ RUNNING_STATISTICS = (
 )
 
 
-def first_model(config: RunConfig, task: Task) -> nn.Module:
+def first_model(config: RunConfig, task: Task, device: torch.device = CPU) -> nn.Module:
     """Builds the initial model, the same as in a run of processes."""
     random.seed_model(config.training.seed)
-    module = config.model.build(task)
+    module = config.model.build_for(task, device).to(device)
     config.initialise(module)
     leave_out_frozen(module)
     return module

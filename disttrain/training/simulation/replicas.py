@@ -9,8 +9,10 @@ from disttrain.core.frozen_base import copy_sharing_base
 from disttrain.core.parameters import FlatParameters, Layout, training_mode
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
+from disttrain.training.builtin_loop.reading import to_device
 from disttrain.training.config.schema import TrainingConfig
 from disttrain.worlds.weighing import rank_ordered_mean
+from disttrain.worlds.world import CPU
 
 
 class Replicas:
@@ -71,27 +73,27 @@ SAMPLED_WORKERS = 32
 
 
 @torch.no_grad()
-def measure(training: TrainingConfig, dataset: Dataset, objective: Objective, module: nn.Module) -> dict[str, float]:
-    """Measures a module on the CPU, on the validation batches that `disttrain train` would use, or as many as there are."""
+def measure(
+    training: TrainingConfig, dataset: Dataset, objective: Objective, module: nn.Module, device: torch.device = CPU
+) -> dict[str, float]:
+    """Measures a module on the validation batches that `disttrain train` would use, or as many as there are."""
     batch_size = min(training.batch_size, len(dataset))
     batches = min(training.validation_batches, len(dataset) // batch_size)
     indices = torch.arange(batches * batch_size).split(batch_size)
-    with training_mode(module, False), training.autocast("cpu"):
-        return objective.evaluate_all(module, map(dataset.batch, indices))
+    with training_mode(module, False), training.autocast(device.type):
+        return objective.evaluate_all(module, (to_device(device, dataset.batch(each)) for each in indices))
 
 
-def validate(replicas: Replicas, exported: Tensor, evaluate: Evaluate) -> tuple[dict[str, float], dict[int, float]]:
-    """Validates the exported model ``[1, d]``, the mean of all workers' models, and a sample of single workers' models.
+def validate_workers(replicas: Replicas, evaluate: Evaluate) -> tuple[dict[str, float], dict[int, float]]:
+    """Validates the mean of all workers' models, and a sample of single workers' models.
 
     Returns the metrics for a record, and the loss of each sampled worker.
     """
-    measured = evaluate(replicas.load(exported))
-    record = {f"validation_{name}": value for name, value in measured.items()}
     mean = evaluate(replicas.load(rank_ordered_mean(replicas.x)[None]))
-    record |= {f"mean_model_{name}": value for name, value in mean.items()}
+    record = {f"mean_model_{name}": value for name, value in mean.items()}
     sample = range(0, len(replicas), -(-len(replicas) // SAMPLED_WORKERS))
     single = {r: evaluate(replicas.load(replicas.x[r : r + 1], r)) for r in sample}
-    for name in measured:
+    for name in mean:
         values = torch.tensor([each[name] for each in single.values()], dtype=torch.float64)
         record |= {
             f"worker_validation_{name}_mean": float(values.mean()),

@@ -24,12 +24,13 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.tasks.data import make_order
 from disttrain.tasks.models.base import num_trainable
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.config import ConfigError, LoadedConfig
+from disttrain.training.builtin_loop.reading import to_device
+from disttrain.training.config import ConfigError, LoadedConfig, RunConfig
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.gradients import Method, WorkerGradients, stacked_batches
-from disttrain.training.simulation.in_process import Diverged, InProcessRun, cpu_only
+from disttrain.training.simulation.in_process import Diverged, InProcessRun, cpu_only, ignored_emulation
 from disttrain.training.simulation.memory import MemoryForecast, activation_bytes, forecast
-from disttrain.training.simulation.replicas import Replicas, measure, validate
+from disttrain.training.simulation.replicas import Evaluate, Replicas, measure, validate_workers
 from disttrain.training.simulation.uneven import UnevenRows
 from disttrain.training.worker.accounts import ddp_step_bytes
 from disttrain.training.worker.assembly import batch_rules, expect_samples
@@ -37,13 +38,13 @@ from disttrain.training.worker.session import MOST_NON_FINITE
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process.memory import available_bytes
 from disttrain.worlds.process.shutdown import StopRequest
-from disttrain.worlds.process.start import start_cpu
+from disttrain.worlds.process.start import be_deterministic, num_gpus, start_cpu
 
 FORECAST_SAMPLES = 8
 """Number of samples whose activations are measured, to be extrapolated to a batch."""
 
 
-def check(loaded: LoadedConfig, workers: int) -> None:
+def check(loaded: LoadedConfig, workers: int, may_use_gpu: bool = True) -> None:
     """Raises a ConfigError if the simulation would ignore a setting, or the batch cannot be shared equally."""
     config = loaded.config
     config.check_world(workers)
@@ -51,7 +52,11 @@ def check(loaded: LoadedConfig, workers: int) -> None:
     problems = []
     if config.training.resume == "auto" or config.training.stop_after is not None:
         problems.append("training: resume=auto and stop_after need checkpoints, and a simulation writes none: remove them")
-    problems += cpu_only(config.launch, "a simulation runs")
+    if may_use_gpu and config.launch.device == "cuda" and num_gpus():
+        problems += ["launch.backend=nccl: a simulation sends nothing: remove it"] * (config.launch.backend == "nccl")
+        problems += ignored_emulation(config.launch)
+    else:
+        problems += cpu_only(config.launch, "without a GPU, a simulation runs" if may_use_gpu else "--repeat runs")
     if config.training.precision == "fp16":
         problems.append("training.precision=fp16: simulated workers have no GradScaler: take bf16 or fp32")
     if config.checkpoint.best:
@@ -72,18 +77,36 @@ def check(loaded: LoadedConfig, workers: int) -> None:
         raise ConfigError(problems)
 
 
+def _start_gpu(config: RunConfig) -> tuple[torch.device, RunConfig]:
+    """Sets up the GPU as a worker would. Returns it, and the config with a precision for it that needs no GradScaler."""
+    if config.training.deterministic:
+        be_deterministic()
+    torch.set_float32_matmul_precision("high")  # TF32
+    device = torch.device("cuda", torch.cuda.current_device())
+    precision = "bf16" if config.precision_on(device).name == "bf16" else "fp32"
+    return device, config.model_copy(update={"training": config.training.model_copy(update={"precision": precision})})
+
+
 class Simulation(InProcessRun):
-    """A run of N workers as rows, with a config that passed :func:`check` and a folder that is already claimed."""
+    """A run of N workers as rows, with a config that passed :func:`check` and a folder that is already claimed.
+
+    All rows are on the CPU, or with ``launch.device=cuda`` on one GPU.
+    """
 
     mode = "simulated"
+    validates_workers = True
+    """Whether a validation also measures the workers' own models and their mean, which takes several times as long."""
 
     def __init__(
         self, loaded: LoadedConfig, workers: int, folder: RunFolder, stop_request: StopRequest, gradients: Method | None = None
     ) -> None:
-        config, training = loaded.config, loaded.config.training
+        config = loaded.config
         start_cpu(config.launch.threads, local_world_size=1)
+        if config.launch.device == "cuda":
+            self.device, config = _start_gpu(config)
+        training = config.training
         super().__init__(config, folder, stop_request, training.steps)
-        self._world, self._autocast = StackedWorld(workers, config.launch.debug), partial(training.autocast, "cpu")
+        self._world, self._autocast = StackedWorld(workers, config.launch.debug), partial(training.autocast, self.device.type)
         with users_mistakes():
             self._order = make_order(config.partition, self.corpus.train, workers, training.seed)
             module = self.build_model()
@@ -137,13 +160,14 @@ class Simulation(InProcessRun):
         config, training, state = self.config, self.config.training, torch.get_rng_state()
         batch_size = training.batch_size // self._world.size // training.gradient_accumulation
         few = min(batch_size, FORECAST_SAMPLES, len(self.corpus.train))
-        measured = activation_bytes(module, self.objective, self.corpus.train.batch(torch.arange(few)), self._autocast)
+        batch = to_device(self.device, self.corpus.train.batch(torch.arange(few)))
+        measured = activation_bytes(module, self.objective, batch, self._autocast)
         own = round(batch_size / few * measured)
         memory = forecast(module, self._world.size, config.build_strategy, config.optimizer.build, own)
         torch.set_rng_state(state)
-        if memory.total_bytes > (available := available_bytes()):
-            have = readable_bytes(available)
-            raise UserError(f"--workers {self._world.size} needs {memory}; this machine has {have} left: take fewer workers")
+        if memory.total_bytes > (available := available_bytes(self.device)):
+            have = f"this {'GPU' if self.device.type == 'cuda' else 'machine'} has {readable_bytes(available)} left"
+            raise UserError(f"--workers {self._world.size} needs {memory}; {have}: take fewer workers")
         return memory
 
     def _announce_setup(self, module: nn.Module) -> None:
@@ -164,6 +188,11 @@ class Simulation(InProcessRun):
         if config.recording.trace:
             say("note: a simulation has no timeline; recording.trace is for `disttrain train` and `disttrain emulate`")
 
+    @property
+    def module(self) -> nn.Module:
+        """A module like each worker's."""
+        return self._replicas.template
+
     # --- training ----------------------------------------------------------------------------------------------------
 
     @property
@@ -176,11 +205,11 @@ class Simulation(InProcessRun):
         row = self._balancer.row
         if row.is_even and not row.skipping:
             losses, tokens = self._even_losses()
-            self._losses += losses
+            self._losses += losses.cpu()
             self._weights += 1
         else:
             losses, weights, tokens = self._uneven.compute(self._gradients)
-            self._losses += losses * weights
+            self._losses += losses.cpu() * weights
             self._weights += weights
         self._engine.step(self._replicas.g, row.skipping)
         self._balancer.prepare()
@@ -211,8 +240,12 @@ class Simulation(InProcessRun):
 
     def validate(self) -> dict[str, float]:
         exported = self._result if self.completed else self._strategy.evaluation()
-        evaluate = partial(measure, self.config.training, self.corpus.validation, self.objective)
-        record, losses = validate(self._replicas, exported, evaluate)
+        evaluate = partial(measure, self.config.training, self.corpus.validation, self.objective, device=self.device)
+        record = {f"validation_{name}": value for name, value in evaluate(self._replicas.load(exported)).items()}
+        return record | self._validate_workers(evaluate) if self.validates_workers else record
+
+    def _validate_workers(self, evaluate: Evaluate) -> dict[str, float]:
+        record, losses = validate_workers(self._replicas, evaluate)
         line = {
             "step": self.steps_made,
             "training_losses": (self._losses / self._weights).tolist(),
@@ -252,7 +285,7 @@ class Simulation(InProcessRun):
     def result(self) -> nn.Module:
         module = self._replicas.load(self._result)
         policy = self.config.strategy.buffers if self.completed else "local"
-        inputs = (self.microbatches(step)[0][0][0] for step in count())
+        inputs = (self.microbatches(step)[0][0][0].to(self.device) for step in count())
         settle_buffers(policy, module, self._replicas.buffers, self._world, inputs)
         return module
 

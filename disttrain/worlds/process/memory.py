@@ -36,8 +36,10 @@ def peak_memory_bytes(device: torch.device) -> int | None:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
 
 
-def available_bytes() -> int:
-    """Memory that this machine could give to a new process without swapping."""
+def available_bytes(device: torch.device | None = None) -> int:
+    """Memory that this machine could give to a new process without swapping; or that a GPU could still give to this one."""
+    if device is not None and device.type == "cuda":
+        return round(_capacity_bytes(device)) - _used_bytes(device)
     return psutil.virtual_memory().available
 
 
