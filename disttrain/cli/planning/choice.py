@@ -4,26 +4,34 @@ A strategy that sends less makes more steps in the same time, but learns a littl
 both effects. The choice itself is made in ``strategies/auto/decision.py``, as it is for ``auto``.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 
-from disttrain.cli.planning.prediction import Link, Rehearsal, rehearse, stand_in
-from disttrain.compression import PowerSGD
+from disttrain.cli.planning.prediction import Link, Rehearsal, RunTimes, rehearse, stand_in
+from disttrain.compression import EF21, EControl, PowerSGD
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout
+from disttrain.strategies import AutoConfig, CO2Config, DPSGDConfig
 from disttrain.strategies.auto.decision import FRAGMENTS, LinkLoad, RoundSettings, decide
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
-from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
+from disttrain.strategies.every_step import CompressedConfig, DDPCastConfig, DDPConfig
 from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 
 ALONE = "one machine alone"
+LAYERS: Mapping[str, StrategyConfig] = {
+    "ef21": CompressedConfig(feedback=EF21()),
+    "econtrol": CompressedConfig(feedback=EControl()),
+    "co2": CO2Config(),
+    "dpsgd": DPSGDConfig(),
+}
+"""The strategies that ``plan`` and ``compare`` show beside ``ddp`` and ``auto``, by the names of their rows."""
 LONGEST_REHEARSAL = 256
 """The most steps of a round in a dry run. A longer round of thin_link is modelled by this many steps, each of them longer."""
 
@@ -125,6 +133,12 @@ class Forecast(NamedTuple):
             settings = {key: value for key, value in settings.items() if not key.startswith("feedback")}
         return settings | {"delay": str(config.delay)}
 
+    @property
+    def title(self) -> str:
+        """The strategy's name with its main settings, short enough for a table."""
+        layer = next((name for name, config in LAYERS.items() if config == self.strategy), None)
+        return layer or str(self).partition(" fragments=")[0]
+
     def __str__(self) -> str:
         words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
         return " ".join(words) or ALONE
@@ -143,14 +157,19 @@ def _changed(config: Config) -> Iterator[tuple[str, str]]:
 
 @lru_cache(maxsize=16)
 def rehearsal_of(
-    config: StrategyConfig, layout: Layout, num_workers: int, has_adam: bool = False, is_sharded: bool = False
+    config: StrategyConfig,
+    layout: Layout,
+    num_workers: int,
+    has_adam: bool = False,
+    is_sharded: bool = False,
+    steps: int | None = None,
 ) -> Rehearsal:
     """Dry-runs a strategy on a small stand-in for the model, and scales the result up. This needs little time and memory."""
     small = stand_in(layout)
     size = bytes_sent = layout.numel / small.numel
     if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes grow with rows + columns
         bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
-    rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded)
+    rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded, steps)
     return rehearsal.scaled(size, bytes_sent)
 
 
@@ -170,6 +189,21 @@ def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
         link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
         worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
     return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
+
+
+def times_of_run(config: StrategyConfig, situation: ForecastInputs) -> RunTimes:
+    """Dry-runs all of the situation's steps, and returns their times. Unlike a forecast, these include a run's start and end."""
+    if isinstance(config, AutoConfig):
+        config = strategy_for(_as_auto_is_told(config, situation).decision(), situation.steps)
+    workers = len(situation.workers)
+    rehearsal = rehearsal_of(config, situation.layout, workers, situation.has_adam, situation.is_sharded, situation.steps)
+    return rehearsal.run_times(situation.compute_seconds + situation.is_here * rehearsal.own_seconds, situation.link)
+
+
+def _as_auto_is_told(config: AutoConfig, situation: ForecastInputs) -> ForecastInputs:
+    """Returns the situation with the link and the step time of ``auto``'s own settings, by which it decides."""
+    link = situation.link if config.link is None else Link(config.link, config.latency, measured=False)
+    return situation._replace(workers=(Worker(config.step_time or situation.compute_seconds, link),) * len(situation.workers))
 
 
 def _is_as_under_auto(config: ThinLinkConfig, steps: int | None) -> bool:
@@ -192,6 +226,11 @@ def forecasts(situation: ForecastInputs) -> list[Forecast]:
     thin_link = strategy_for(situation.decision(may_average_gradients=False), situation.steps)
     every_step = () if situation.is_sharded else (DDPConfig(), DDPCastConfig())
     return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
+
+
+def forecasts_of_layers(situation: ForecastInputs) -> list[Forecast]:
+    """Returns the forecasts of error feedback, CO2 and gossip at their defaults. The situation must have several workers."""
+    return [forecast(config, situation) for config in LAYERS.values()]
 
 
 def forecast_of_auto(situation: ForecastInputs) -> Forecast:

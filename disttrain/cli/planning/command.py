@@ -22,6 +22,7 @@ from disttrain.cli.planning.choice import (
     forecast,
     forecast_of_auto,
     forecasts,
+    forecasts_of_layers,
     not_worth_adding,
     rounds_that_gain,
 )
@@ -102,7 +103,7 @@ def plan(
     relative = (
         [1.0] * num_workers if speeds is None else option("--speeds", speeds, partial(parse_speeds, num_workers=num_workers))
     )
-    seconds = getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, _step_seconds)
+    seconds = step_seconds_of(strategy, step_time)
     capacity = None if memory is None else option("--memory", memory, _capacity)
     config = loaded.config.pinned()
     elsewhere = CPU if config.launch.device == "cpu" else GPU
@@ -150,7 +151,7 @@ def _show_memory(
     """Shows what a device needs under the strategy ``taken``, and how to shard if that exceeds its ``capacity``."""
     config, num_workers = loaded.config, len(situation.workers)
     is_as_configured = taken.strategy == config.strategy and num_workers > 1
-    name = str(taken).partition(" fragments=")[0] + ", as in the config" * is_as_configured
+    name = taken.title + ", as in the config" * is_as_configured
     shared = memory_to_shard(memory, loaded, situation, taken)
     needs = shared.sharded(devices) if config.is_sharded else memory.with_strategy(name, taken.memory_bytes)
     needs.show(display, capacity, num_workers, devices if config.is_sharded else None)
@@ -159,7 +160,9 @@ def _show_memory(
 
 
 def _advise(display: Display, strategy: StrategyConfig, situation: ForecastInputs, among: Sequence[Forecast]) -> None:
-    display.announce({"learns": "an estimate of how many times as fast as one machine a loss is reached"} | advice(situation))
+    learns = "an estimate of how many times as fast as one machine a loss is reached"
+    measure = "; `disttrain compare` measures it for your model" * (len(situation.workers) > 1)
+    display.announce({"learns": learns + measure} | advice(situation))
     display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
     display.announce({"bucket": bucket_advice(strategy, situation)})
@@ -243,7 +246,12 @@ def link_of(strategy: StrategyConfig, bandwidth: str | None, latency: str | None
     return [Link(rate, seconds, measured=False) for rate in rates], origin
 
 
-def _step_seconds(text: str) -> float:
+def step_seconds_of(strategy: StrategyConfig, step_time: str | None) -> float | None:
+    """Returns the time of a step that the option gives, or else the strategy's settings; None if it has to be measured."""
+    return getattr(strategy, "step_time", None) if step_time is None else option("--step-time", step_time, positive_seconds)
+
+
+def positive_seconds(text: str) -> float:
     if not (seconds := parse_duration(text)):
         raise ValueError("must be more than 0")
     return seconds
@@ -309,6 +317,8 @@ def outlined(config: RunConfig, num_workers: int, step_seconds: float, device: t
 def compared(config: RunConfig, situation: ForecastInputs) -> tuple[list[Forecast], list[Forecast]]:
     """Returns two lists of forecasts: the usual strategies, and the config's own strategy if it is not among them."""
     among, own = forecasts(situation), config.strategy
+    if len(situation.workers) > 1:
+        among += forecasts_of_layers(situation)
     if isinstance(own, AutoConfig) or len(situation.workers) == 1 or own in [each.strategy for each in among]:
         return among, []
     if situation.is_sharded and isinstance(own, DDPConfig):  # only the default, which stands for auto here
@@ -325,7 +335,7 @@ def row(forecast: Forecast, worker_bytes: int | None, in_full: bool) -> tuple[st
     """Returns a row of the table. Without ``worker_bytes``, the memory column shows only what the strategy adds."""
     worth = forecast.worth
     return (
-        str(forecast) if in_full else str(forecast).partition(" fragments=")[0],
+        str(forecast) if in_full else forecast.title,
         rounded_time(forecast.step_seconds * SECOND),
         f"{forecast.waiting:.0%}",
         readable_bytes(forecast.wire_bytes),

@@ -4,8 +4,9 @@
 what the strategy sends and when it waits. :func:`replay` adds up the times that these events take over a given link. So the
 prediction needs no formula for each strategy. A small :func:`stand_in` replaces a large model, and its bytes are scaled up.
 
-Two things are left out: a run's last exchange, which no compute overlaps, and the time lost to stragglers. Gathers among four
-workers take up to 18 % longer than their bytes explain, most with small messages.
+A rehearsal of a few rounds leaves out a run's last exchanges, which no compute overlaps; that of a whole run has them. The time
+lost to stragglers is always left out. Gathers among four workers take up to 18 % longer than their bytes explain, most with small
+messages.
 """
 
 from __future__ import annotations
@@ -85,9 +86,14 @@ Event: TypeAlias = ComputeEvent | SendEvent | WaitEvent
 
 
 def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
-    """Returns the seconds that the events take. Exchanges use the link one after another, while the worker computes."""
+    """Returns the seconds that the events take."""
+    return times_of(events, step_seconds, link)[-1]
+
+
+def times_of(events: Sequence[Event], step_seconds: float, link: Link) -> list[float]:
+    """Returns the time at the start and after each event. Exchanges use the link one after another, while the worker computes."""
     now = free = 0.0
-    arrivals = {}
+    arrivals, times = {}, [now]
     for event in events:
         if isinstance(event, ComputeEvent):
             now += event.share * step_seconds
@@ -95,22 +101,47 @@ def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
             arrivals[event.number] = free = max(now, free) + link.seconds(event)
         else:
             now = max(now, arrivals[event.number])
-    return now
+        times.append(now)
+    return times
+
+
+class RunTimes(NamedTuple):
+    """The predicted times of a whole run."""
+
+    steps: list[float]
+    """The seconds at the end of each step."""
+    ending_seconds: float
+    """The time of the exchanges after the last step, and of those that are still in flight then."""
+    ending_bytes: int
+    """The bytes of the exchanges that begin after the last step."""
 
 
 class Rehearsal(NamedTuple):
-    """The result of a dry run: one worker's compute, sends and waits in the first rounds of a run.
+    """The result of a dry run: one worker's compute, sends and waits in the first rounds of a run, or in all of it.
 
-    The first round is not typical, so all averages leave it out. It has ``first_events`` events and ``first_steps`` steps.
+    The first round is not typical, so all averages leave it out. It has ``first_steps`` steps.
     """
 
     events: tuple[Event, ...]
-    steps: int
-    first_events: int
+    ends: tuple[int, ...]
+    """The number of events at the end of each step. Later events are the last exchanges of a whole run."""
     first_steps: int
     state_bytes: int
     own_seconds: float
     """The CPU time per step that the strategy itself takes on this machine, such as for compression."""
+
+    @property
+    def steps(self) -> int:
+        return len(self.ends)
+
+    @property
+    def first_events(self) -> int:
+        return (0, *self.ends)[self.first_steps]
+
+    def run_times(self, compute_seconds: float, link: Link) -> RunTimes:
+        times = times_of(self.events, compute_seconds, link)
+        ending_bytes = sum(event.wire_bytes for event in self.events[self.ends[-1] :] if isinstance(event, SendEvent))
+        return RunTimes([times[end] for end in self.ends], times[-1] - times[self.ends[-1]], ending_bytes)
 
     def step_seconds(self, compute_seconds: float, link: Link) -> float:
         """Returns the mean time of a step, after the first round."""
@@ -157,18 +188,21 @@ def rehearse(
     size: float = 1.0,
     has_adam: bool = False,
     is_sharded: bool = False,
+    steps: int | None = None,
 ) -> Rehearsal:
-    """Dry-runs a new strategy for a few rounds from the parameters ``x [1, d]``, which are changed by random gradients.
+    """Dry-runs a new strategy from the parameters ``x [1, d]``, which are changed by random gradients.
 
+    It makes a whole run of so many ``steps``, or else a few rounds.
     DDP's buckets are those of a model that is ``size`` times as large. A sharded worker exchanges its gradients after backward.
     """
     stage = EventRecordingWorld(num_workers)
+    strategy.context.total_steps = steps
     strategy.begin(x, layout, stage)
     if has_adam and isinstance(strategy, ThinLink):
         strategy.expect_adams_steps()
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # this thread's CPU time, which other programs do not affect
-    for _ in range(ROUNDS * strategy.period):
+    for _ in range(steps or ROUNDS * strategy.period):
         if strategy.gradients_due:
             _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
         else:
@@ -180,9 +214,12 @@ def rehearse(
         ends.append(len(stage.events))
         clock.append(time.thread_time())
     state = sum(part.nbytes for part in (strategy.shared | strategy.local).values())
-    first = strategy.period
+    if steps:
+        x.sub_(gradients)
+        strategy.finish()
+    first = min(strategy.period, len(ends) // 2)
     own_seconds = (clock[-1] - clock[first]) / (len(ends) - first)
-    return Rehearsal(tuple(stage.events), len(ends), ends[first - 1], first, state, own_seconds)
+    return Rehearsal(tuple(stage.events), tuple(ends), first, state, own_seconds)
 
 
 def _reduce(strategy: Strategy, gradients: Tensor, stage: EventRecordingWorld, size: float, overlap: float) -> None:

@@ -39,7 +39,7 @@ class Trial:
             module = config.model.build_for(corpus.task, device).to(device)
             config.initialise(module)
             leave_out_frozen(module)
-            self.task = corpus.task
+            self.corpus, self.task = corpus, corpus.task
             self.rows = training.batch_size // num_workers // training.gradient_accumulation
             inputs, targets = corpus.train.batch(torch.arange(self.rows) % len(corpus.train))
             self.batch = inputs.to(device), targets.to(device)

@@ -36,6 +36,15 @@ def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch)
     assert [each.name for each in tmp_path.iterdir()] == ["small.yaml"]
 
 
+def test_a_plan_has_the_bytes_and_the_waiting_of_every_layer(capsys, tmp_path):
+    output = planned(capsys, write_config(tmp_path), "--link", "10mbit", "--step-time", "100ms")[1]
+    found = re.findall(r"^(ddp|ef21|econtrol|co2|dpsgd) +[\d.]+ ms +(\d+)% +([\d.]+) kB", output, re.MULTILINE)
+    waiting, sent = ({name: float(cells[place]) for name, *cells in found} for place in (0, 1))
+    ratios = {name: each / sent["ddp"] for name, each in sent.items()}
+    assert ratios == pytest.approx({"ddp": 1, "ef21": 1 / 4, "econtrol": 1 / 4, "co2": 1 / 12, "dpsgd": 1}, rel=0.05)
+    assert 0 == waiting["co2"] < waiting["dpsgd"] < waiting["ddp"]
+
+
 def test_a_plan_tells_what_a_day_takes_of_a_bucket(capsys, tmp_path):
     def told(*settings):
         output = planned(capsys, write_config(tmp_path), "training.steps=4000", "--step-time", "500ms", *settings)[1]

@@ -92,3 +92,19 @@ def test_a_rehearsal_sends_what_the_first_worker_of_a_simulation_sends(name, wor
     assert (
         sum(event.wire_bytes for event in rehearsed.events if isinstance(event, SendEvent)) == world.traffic.wire_bytes - before
     )
+
+
+@pytest.mark.parametrize("name", OURS)
+def test_a_rehearsal_of_a_whole_run_also_has_its_first_rounds_and_its_end(name):
+    config, steps = strategies[name](**({"period": 3} if "period" in strategies[name].model_fields else {})), 20
+    flat, world, strategy = FlatParameters(model()), StackedWorld(2), config.build()
+    rehearsed = rehearse(config.build(), flat.x.clone(), flat.layout, 2, steps=steps)
+    strategy.context.total_steps = steps
+    engine = Engine(Replicas(model(), 2), strategy, world, lambda module: torch.optim.SGD(module.parameters(), lr=0.1))
+    for _ in range(steps):
+        engine.step(torch.randn_like(engine.replicas.x))
+    before_the_end = world.traffic.wire_bytes
+    strategy.finish()
+    times = rehearsed.run_times(0.0, BYTE_A_SECOND)
+    assert (len(times.steps), times.steps[-1] + times.ending_seconds) == (steps, world.traffic.wire_bytes)
+    assert times.ending_bytes == world.traffic.wire_bytes - before_the_end
