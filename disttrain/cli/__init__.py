@@ -1,8 +1,9 @@
 """The command ``disttrain``, and the tools behind it. Begin with `commands/`, which has a function for each subcommand.
 
 Those functions check their options, and call the rest of this package or a lower one. `launch/` starts and supervises workers,
-and `emulation/` does so over shaped links. Before a run, `templates/`, `doctor.py`, `selftest/` and `planning/` help to set it
-up. After a run, `evaluating/`, `merging.py` and `exporting.py` work on its result. `coordinator.py` averages for an elastic run.
+and `emulation/` does so over shaped links. Before a run, `templates/`, `doctor.py`, `selftest/`, `planning/` and `comparing/`
+help to set it up. After a run, `evaluating/`, `merging.py` and `exporting.py` work on its result. `coordinator.py` averages for
+an elastic run.
 """
 
 import sys

@@ -76,5 +76,7 @@ MEMBERS = Format("members", 2)
 """The list of a private run's members, at its hub."""
 OWNERS_COPY = Format("owner's copy", 1)
 """The file in which a private run's owner keeps the list of members, and the run's terms."""
+COMPARISON = Format("comparison", 1)
+"""The outcome of a training or a measurement, in the folder of ``disttrain compare``."""
 SITE_KEY = Format("site key", 1)
 """The file with a site's own secret for a private run."""

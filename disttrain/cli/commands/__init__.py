@@ -7,7 +7,7 @@ That way ``--help`` and usage errors appear at once.
 from cyclopts import App, Parameter
 
 from disttrain import __version__
-from disttrain.cli.commands.in_process import federated, plan, simulate
+from disttrain.cli.commands.in_process import compare, federated, plan, simulate
 from disttrain.cli.commands.preparing import doctor, init, prepare, show
 from disttrain.cli.commands.results import evaluate, export, merge, report
 from disttrain.cli.commands.running import coordinate, invite, revoke, status, stop
@@ -20,7 +20,7 @@ app.command(data := App("data", help="Make files of tokens."))
 app.command(config := App("config", help="Look at a config."))
 for _command in (
     init, train, join, hub, new_run, continue_run, invite, revoke, list_runs, remove_run, coordinate, status, stop,
-    emulate, plan, simulate, federated, merge, evaluate, export, report, doctor
+    emulate, plan, compare, simulate, federated, merge, evaluate, export, report, doctor
 ):  # fmt: skip
     app.command(_command)
 data.command(prepare)

@@ -1,11 +1,15 @@
-"""The commands that model many machines in one process: ``plan``, ``simulate`` and ``federated`` (real sites with ``--hub``)."""
+"""The commands that model many machines on one: ``plan``, ``compare``, ``simulate`` and ``federated`` (or real sites)."""
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+from cyclopts.validators import Number
 
 from disttrain.cli.commands.options import Config, Folders, Gradients, OptionalOutput, Overrides, Workers, speeds_of
 from disttrain.cli.launch.exit_codes import claimed_folder
@@ -52,6 +56,57 @@ def plan(
     plan(load_config_or_model(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
 
 
+def compare(
+    path: Config,
+    /,
+    *overrides: Overrides,
+    workers: Annotated[int, Parameter(validator=Number(gte=2), help="The number of workers, each on a host of its own.")] = 2,
+    link: str | None = None,
+    latency: str | None = None,
+    step_time: str | None = None,
+    row: Annotated[tuple[str, ...] | None, Parameter(negative_iterable=())] = None,
+    steps: Annotated[int | None, Parameter(validator=Number(gte=2))] = None,
+    keep_rate: bool = False,
+    seeds: Annotated[int, Parameter(validator=Number(gte=1, lte=100))] = 1,
+    budget: str | None = None,
+    jobs: Annotated[int | None, Parameter(validator=Number(gte=1))] = None,
+    ray: str | None = None,
+    output: OptionalOutput = None,
+    json: bool = False,
+) -> int:
+    """Train the config's model briefly with several strategies and optimizers, and say which reaches DDP's loss first on a link.
+
+    Workers are simulated, on a GPU if there is one, and times are predicted. Prints a table, draws a page, and writes the winner
+    as a config. After Ctrl-C, the same command continues.
+
+    Args:
+        link: The bandwidth of each worker's link, such as 10mbit. Default: strategy.link, else 100mbit.
+        latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
+        step_time: How long a real worker takes for a step, such as 150ms. Default: it is measured here.
+        row: A strategy, an optimizer or both, with any settings, such as 'co2 cosmos period=24'. Give it once for each row.
+            alone and ddp are always rows. Default: cosmos, ef21, econtrol, co2, dpsgd, fedamd, auto, average_once, and the
+            config's own strategy.
+        steps: The steps of each training. Default: the config's, but at most 256.
+        keep_rate: Keep the config's learning rate. Default: each row also tries half and twice that, and continues in the
+            better direction.
+        seeds: The seeds whose mean loss the table shows.
+        budget: The longest time that the command may take, such as 10min. It shortens the trainings, and then omits the search.
+        jobs: The trainings that run side by side. Default: one for each GPU, or else as many as cores and memory allow.
+        ray: Train on the Ray cluster at HOST:PORT. auto: on the one of this machine. local: start one here.
+        output: The folder to write. Trainings that it has are not repeated. Default: runs/NAME-compare.
+        json: Print all figures as one JSON object.
+    """
+    began = time.monotonic()
+    preload("disttrain.cli.comparing.command")
+    from disttrain.cli.comparing.command import CompareOptions, compare
+    from disttrain.training.config import load_config
+
+    options = CompareOptions(
+        workers, link, latency, step_time, row or (), steps, keep_rate, seeds, budget, jobs, ray, output, json
+    )
+    return compare(load_config(path, overrides), options, began)
+
+
 def simulate(
     path: Config,
     /,
@@ -92,7 +147,7 @@ def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int
     from disttrain.training.simulation.run import check
 
     recording, loaded = RecordedTiming(folders), load_config(path, list(overrides))
-    check(loaded, recording.founders)
+    check(loaded, recording.founders, may_use_gpu=False)
     return _run_here(loaded, lambda folder, stop_request: ReplayRun(loaded, recording, folder, stop_request))
 
 

@@ -3,7 +3,8 @@
 Begin with ``page.py``, which makes the tables and fills the Jinja template ``page.html``. ``reading.py`` and ``rounds.py`` read
 the run folders, and ``figures.py`` and ``contributors.py`` draw the plots.
 
-The templates ``page.live*`` belong to ``disttrain status --web``. All templates read Python attributes by name.
+``comparison.py`` has the page of ``disttrain compare``, and the templates ``page.live*`` belong to ``disttrain status --web``.
+All templates read Python attributes by name.
 """
 
 from disttrain.recording.report.page import draw_pictures, render, report_on

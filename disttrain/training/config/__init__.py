@@ -5,8 +5,8 @@ the file and remembers each value's line, so that `errors.py` can explain a mist
 """
 
 from disttrain.training.config.errors import ConfigError
-from disttrain.training.config.load import LoadedConfig, dump, load_config, show
+from disttrain.training.config.load import LoadedConfig, amended, dump, load_config, show
 from disttrain.training.config.schema import RunConfig
 from disttrain.training.config.yaml import difference
 
-__all__ = ["ConfigError", "LoadedConfig", "RunConfig", "difference", "dump", "load_config", "show"]
+__all__ = ["ConfigError", "LoadedConfig", "RunConfig", "amended", "difference", "dump", "load_config", "show"]

@@ -255,6 +255,20 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> 
     return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
 
 
+def amended(config: RunConfig, *layers: Sequence[str]) -> RunConfig:
+    """Returns a config with several layers of overrides, of which later ones may repeat the keys of earlier ones.
+
+    Raises a ConfigError with every mistake of the result.
+    """
+    settings = Settings(tree=_tree(config))
+    for overrides in layers:
+        _name_components(settings)
+        apply_overrides(settings, overrides)
+    _name_components(settings)
+    _read_recorded_shares(settings)
+    return validate(settings, type(config))
+
+
 def _read_recorded_shares(settings: Settings) -> None:
     """Replaces a run's folder in ``training.shares`` by that run's shares and pace, so that no other host needs the folder."""
     key = ("training", "shares")

@@ -1,0 +1,67 @@
+"""Times, the winner and the notes follow from made-up losses as one would compute them by hand."""
+
+import pytest
+
+from disttrain.cli.comparing.notes import as_fast_as_the_winner, notes_on
+from disttrain.cli.comparing.results import ComparisonResults, RowResult, share_of_gain
+from disttrain.cli.comparing.study import Conditions
+from disttrain.cli.planning.prediction import Link
+from disttrain.training.config import RunConfig
+
+CONDITIONS = Conditions(RunConfig(), 2, Link(1e6), None, "cpu", 100, True, 1)
+
+
+def results(gain_of_doubling=0.2, **rows):
+    """Each row is a loss, its seconds and its bytes. Two seeds differ by 0.02, and the last exchanges take a second."""
+    made = [
+        RowResult(name, "finished", workers=1 + (name != "alone"), steps=100, loss=loss, seconds=seconds, sent_bytes=sent)
+        for name, (loss, seconds, sent) in ({"alone": (2.2, 11, 0), "ddp": (2.0, 101, 1000)} | rows).items()
+    ]
+    found = ComparisonResults(made, 0.02, gain_of_doubling)
+    for row in made:
+        row.ending_seconds = 1.0
+        row.seconds_to_ddp_loss = found.seconds_to_ddp_loss(row)
+    return found
+
+
+def test_a_share_is_1_for_ddp_and_below_0_for_harm():
+    assert [share_of_gain(2.5, 2.0, loss) for loss in (2.0, 2.5, 2.75)] == [1, 0, -0.5]
+
+
+def test_a_row_needs_twice_the_steps_for_what_ddp_gains_from_twice_the_steps():
+    found = results(behind=(2.4, 11, 1), ahead=(1.8, 11, 1), far_ahead=(0.1, 11, 1), lost=(9.0, 11, 1))
+    times = {row.name: row.seconds_to_ddp_loss for row in found.rows}
+    assert times == pytest.approx({"alone": 21, "ddp": 101, "behind": 41, "ahead": 6, "far_ahead": 3.5, "lost": None})
+    assert found.winner.name == "far_ahead"
+
+
+def test_where_more_steps_gain_nothing_only_rows_with_ddps_loss_have_a_time():
+    found = results(None, equal=(2.01, 50, 1), behind=(2.03, 11, 1))
+    assert [row.seconds_to_ddp_loss for row in found.rows] == [None, 101, 50, None]
+
+
+def test_rows_that_could_win_with_another_seed_are_named():
+    found = results(first=(2.0, 11, 1), close=(2.01, 11, 1), far=(2.05, 11, 1))
+    assert [row.name for row in as_fast_as_the_winner(found)] == ["close"]
+
+
+def test_the_notes_tell_harm_wasted_bytes_ties_and_the_risk_of_a_short_run():
+    found = results(harms=(2.3, 11, 10), useless=(2.19, 11, 10), wasteful=(2.01, 101, 990), fine=(2.1, 11, 10))
+    notes = "\n".join(f"{label}: {sentence}" for label, sentence in notes_on(found, CONDITIONS))
+    assert "harm: harms ends worse than one worker alone, with 2.300 against 2.200\n" in notes
+    assert "harm: useless ends no better than one worker alone" in notes
+    assert "bytes: wasteful sends about as much as ddp" in notes
+    assert "These rows differ by less: ddp and wasteful; useless and alone\n" in notes
+    assert "a short run may mislead: these trainings have 100 steps, and yours has 1,000" in notes
+    assert "fine" not in notes
+
+
+def test_a_row_that_beats_ddp_is_explained():
+    notes = dict(notes_on(results(ahead=(1.9, 11, 1), equal=(1.99, 11, 1)), CONDITIONS))
+    assert notes["gain"].startswith("the loss of ahead is below that of ddp")
+
+
+def test_no_row_is_accused_where_ddp_itself_gains_nothing():
+    labels = [label for label, _ in notes_on(results(alone=(2.01, 11, 0), same=(2.0, 11, 1)), CONDITIONS)]
+    assert "gain" in labels
+    assert "harm" not in labels
