@@ -3,22 +3,18 @@
     python -m simulations.benchmarks.first_steps [--steps 200] [--workers 2] [--seeds 1] [--optimizers adamw muon]
         [--strategies co2 ...]
 
-A CNN on handwritten digits, a batch of 64, and every optimizer at its default learning rate. Prints validation losses, how far
-they are above ``ddp``'s, and who is more than 0.25 above it: such a strategy has to warn when a run begins. A training takes
-some seconds, all of them about ten minutes; those that ``--budget`` minutes do not allow are named.
+Runs `disttrain compare` on a CNN for handwritten digits, with every optimizer at its default learning rate. Then it names the
+strategies that end more than 0.25 above ``ddp`` and do not warn when a run begins, as they have to. The budget is in minutes.
 """
 
 import argparse
 import math
-import statistics
 import tempfile
-import time
-from contextlib import redirect_stdout
-from io import StringIO
 from pathlib import Path
+from typing import Any
 
 from disttrain.strategies import strategies
-from simulations.shared.trainings import Task, simulate
+from simulations.shared.comparisons import compare
 
 MODEL = ("model.name=cnn", "model.channels=[16,32]")
 FAR = 0.25
@@ -26,7 +22,6 @@ FAR = 0.25
 
 
 def main() -> None:
-    """Train and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--workers", type=int, default=2)
@@ -36,36 +31,19 @@ def main() -> None:
     parser.add_argument("--strategies", nargs="+", default=names, choices=names)
     parser.add_argument("--budget", type=float, default=30, help="minutes")
     options = parser.parse_args()
-    deadline = time.monotonic() + 60 * options.budget
-    print(f"{options.steps} steps, {options.workers} workers, mean of seeds 0 to {options.seeds - 1}")
+    arguments = ["--keep-rate", "--steps", options.steps, "--workers", options.workers, "--seeds", options.seeds]
+    arguments += ["--budget", f"{options.budget / len(options.optimizers):f}min", *MODEL]
     for optimizer in options.optimizers:
-        reference = math.nan
-        print(f"{optimizer:<26} {'loss':>7} {'above ddp':>10}")
-        for strategy in dict.fromkeys(["ddp", *options.strategies]):
-            if time.monotonic() > deadline:
-                print(f"{strategy:<26} left out for lack of time")
-                continue
-            losses, warns = zip(*(train(strategy, optimizer, seed, options) for seed in range(options.seeds)), strict=True)
-            loss = statistics.mean(losses)
-            reference = loss if strategy == "ddp" else reference
-            verdict = "" if loss - reference <= FAR else "  far behind, and warns" if any(warns) else "  FAR BEHIND, AND SILENT"
-            print(f"{strategy:<26} {loss:>7.3f} {loss - reference:>+10.3f}{verdict}", flush=True)
+        with tempfile.TemporaryDirectory() as folder:
+            rows = compare("digits.yaml", Path(folder), options.strategies, *arguments, f"optimizer.name={optimizer}")["rows"]
+        print(f"far behind with {optimizer}, and silent: {', '.join(behind_in_silence(rows)) or 'none'}\n", flush=True)
 
 
-def train(strategy: str, optimizer: str, seed: int, options: argparse.Namespace) -> tuple[float, bool]:
-    """The validation loss of a simulated run, infinite if it diverged, and whether it began with a warning."""
-    said = StringIO()
-    with tempfile.TemporaryDirectory() as parent, redirect_stdout(said):
-        folder = Path(parent) / "run"
-        overrides = [
-            *MODEL,
-            f"optimizer.name={optimizer}",
-            f"strategy.name={strategy}",
-            *(f"training.steps={options.steps}", f"training.seed={seed}", "training.validate_every=0"),
-            *("launch.threads=1", f"run.directory={folder}"),
-        ]
-        summary = simulate(Task("cnn", "digits.yaml", options.workers, "loop", ()), overrides, folder)
-    return summary.get("validation_loss") or math.inf, "warning: " in said.getvalue()
+def behind_in_silence(rows: list[dict[str, Any]]) -> list[str]:
+    """Returns the names of the strategies among a comparison's rows that diverge or end far behind, and have no warning."""
+    _, ddp, *others = rows
+    losses = {row["name"]: math.inf if row["status"] == "diverged" else row["loss"] for row in others if not row["warnings"]}
+    return [name for name, loss in losses.items() if None not in (loss, ddp["loss"]) and loss > ddp["loss"] + FAR]
 
 
 if __name__ == "__main__":

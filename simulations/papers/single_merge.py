@@ -20,6 +20,7 @@ what the JSON has of a study that is not asked for (``--studies``), too.
 
 import argparse
 import json
+import shutil
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -30,9 +31,10 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from rich.table import Table
 
+from disttrain.recording.run_folder import RunFolder
 from simulations.shared.places import RESULTS
 from simulations.shared.strategy_trainings import Method, Result, Trainer, Training
-from simulations.shared.trainings import Task
+from simulations.shared.trainings import Task, simulate
 
 SEEDS = (0, 1, 2)
 DIGITS = Task(
@@ -138,12 +140,18 @@ def tasks(study: Study, trainer: Trainer) -> dict[int, Task]:
     """By seed, each with its own weights to begin from, which are trained first; a seed without them is left out."""
     if study.beginning is None:
         return dict.fromkeys(SEEDS, study.task)
-    begun = trainer([replace(study.beginning, seed=seed) for seed in SEEDS])
-    weights = {each.training.seed: (trainer.folder / each.training.name / "run").absolute() for each in begun}
-    return {
-        seed: replace(study.task, settings=(*study.task.settings, f"training.initial_weights={folder}"))
-        for seed, folder in weights.items()
-    }
+    by_seed = {}
+    for beginning in (replace(study.beginning, seed=seed) for seed in SEEDS):
+        folder = RunFolder((trainer.folder / beginning.name).absolute())
+        if not folder.weights.exists() and not trainer.runner.must_stop:
+            shutil.rmtree(folder.path, ignore_errors=True)  # a run that was broken off
+            simulate(beginning.task, beginning.overrides(), folder.path)
+        if folder.weights.exists():
+            settings = (*study.task.settings, f"training.initial_weights={folder.path}")
+            by_seed[beginning.seed] = replace(study.task, settings=settings)
+        else:
+            trainer.left_out.append(beginning.name)
+    return by_seed
 
 
 def run(study: Study, trainer: Trainer) -> dict[str, dict[str, Any]]:

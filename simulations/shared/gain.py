@@ -3,10 +3,7 @@
 from collections.abc import Sequence
 from statistics import fmean
 
-
-def share_of_gain(alone: float, ddp: float, ours: float) -> float:
-    """Takes three losses after equal time. 1 is as good as DDP without a network, and below 0 one machine alone is better."""
-    return (alone - ours) / (alone - ddp)
+from disttrain.cli.comparing.results import share_of_gain
 
 
 def share_with_range(alone: Sequence[float], ddp: Sequence[float], ours: Sequence[float]) -> str:

@@ -1,32 +1,25 @@
-"""The search for a learning rate on a grid of factors of 2."""
+"""The search for a learning rate, by the rule of `disttrain compare`."""
 
 import math
 from collections.abc import Callable
+
+from disttrain.cli.comparing import rates
 
 TUNING_SEED = 10
 """No table uses it."""
 
 
 def beyond_edge(losses: dict[float, float], upwards: bool = True) -> float | None:
-    """The next learning rate to try, a factor of 2 beyond the best where that is at an edge; None: the best has neighbours.
+    """Returns the next rate to try, or None. Without ``upwards`` it is never a higher one, as for a wider model.
 
-    Args:
-        losses: by learning rate; infinite where training diverged.
-        upwards: whether the upper edge counts: a wider model wants no higher learning rate.
-
-    Raises:
-        RuntimeError: if all diverged, so that there is no direction to go.
+    Raises a RuntimeError if all have diverged: these searches have no limit, and would go down for ever.
     """
-    best = min(losses, key=lambda lr: losses[lr])
-    if not math.isfinite(losses[best]):
+    if not any(map(math.isfinite, losses.values())):
         raise RuntimeError(f"training diverged at every learning rate of {sorted(losses)}")
-    if best == min(losses):
-        return best / 2
-    return 2 * best if upwards and best == max(losses) else None
+    following = rates.beyond_edge(losses)
+    return following if following is None or upwards or following < min(losses) else None
 
 
 def best_rate(loss_at: Callable[[float], float], rate: float) -> float:
-    """Doubles or halves the rate until neither lowers the loss. ``loss_at`` is asked for some rates twice."""
-    while (best := min((rate, rate / 2, 2 * rate), key=loss_at)) != rate:
-        rate = best
-    return rate
+    """Returns the best rate of a search that begins at ``rate``. ``loss_at`` is asked for some rates twice."""
+    return min((rate * factor for factor in rates.factors_to_try(lambda factor: loss_at(rate * factor))), key=loss_at)

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import math
-import shutil
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import redirect_stdout
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.run_folder import read_metrics
-from disttrain.worlds.process.shutdown import stop_with_parent
-from simulations.shared.trainings import Task, simulate
+from disttrain.cli.comparing.jobs import Failure, Trained
+from disttrain.cli.comparing.pools import LocalPool
+from disttrain.cli.comparing.runner import Runner
+from simulations.shared.trainings import Task, tell, unless_diverged
 
 WITHOUT_ROUNDS = ("ddp", "local")
 """Strategies that have no ``period``."""
@@ -55,11 +51,11 @@ class Training:
 
     @property
     def name(self) -> str:
-        """Of its folder."""
+        """A name for messages and folders."""
         tau = "" if self.method.strategy in WITHOUT_ROUNDS else f"-tau{self.period}"
         return f"{self.task.name}-{self.method.name}{tau}-lr{self.lr:g}-seed{self.seed}-{self.steps}"
 
-    def overrides(self, folder: Path) -> list[str]:
+    def overrides(self) -> list[str]:
         """Of the task's config."""
         period = [] if self.method.strategy in WITHOUT_ROUNDS else [f"period={self.period}"]
         return [
@@ -68,7 +64,7 @@ class Training:
             *(f"strategy.{setting.format(period=self.period)}" for setting in (*period, *self.method.settings)),
             f"optimizer.lr={self.lr}",
             *(f"training.steps={self.steps}", f"training.seed={self.seed}"),
-            *("checkpoint.every=0", "launch.threads=1", f"run.directory={folder}"),
+            *("checkpoint.every=0", "launch.threads=1"),
         ]
 
 
@@ -89,68 +85,37 @@ class Result:
 
 
 class Trainer:
-    """Makes trainings, some at a time, and none that it has made before.
+    """Runs trainings side by side as `disttrain compare` does, and none whose outcome ``folder`` has.
 
     Args:
-        folder: where they are kept.
-        deadline: seconds since the epoch; none begins that would likely end later.
-        at_once: processes, of one thread each.
+        deadline: the seconds since the epoch at which it stops.
+        at_once: the number of processes, of one thread each.
 
     Attributes:
-        left_out: names of trainings for which there was no time.
+        left_out: the names of the trainings for which there was no time.
     """
 
     def __init__(self, folder: Path, deadline: float, at_once: int) -> None:
-        self.folder, self.deadline, self.left_out = folder, deadline, list[str]()
-        self._pool = ProcessPoolExecutor(at_once, get_context("spawn"), stop_with_parent)  # or a killed study would train on
+        self.folder, self.left_out, self._at_once = folder, list[str](), at_once
+        folder.mkdir(parents=True, exist_ok=True)
+        self._pool = LocalPool(folder / "trainings.log", may_use_gpus=False)
+        self.runner = Runner(self._pool, folder, deadline - time.time() + time.monotonic())
 
     def __call__(self, trainings: Sequence[Training]) -> list[Result]:
-        """The results of those that were made, in their order."""
-        found = list(self._pool.map(train, trainings, [self.folder] * len(trainings), [self.deadline] * len(trainings)))
-        self.left_out += [training.name for training, result in zip(trainings, found, strict=True) if result is None]
-        return [result for result in found if result is not None]
+        """Returns the results of those that have ended in time, in their order."""
+        jobs = {each: each.task.job(each.overrides()) for each in trainings}
+        names = {job: each.name for each, job in jobs.items()}
+        self.runner.run(jobs.values, self._at_once, lambda job: job and tell(names[job], self.runner.outcome(job)))
+        outcomes = {each: self.runner.outcome(job) for each, job in jobs.items()}
+        self.left_out += [each.name for each, outcome in outcomes.items() if outcome is None]
+        return [_result_of(each, outcome) for each, outcome in outcomes.items() if outcome is not None]
 
     def close(self) -> None:
-        """End the processes."""
-        self._pool.shutdown()
+        self._pool.close()
 
 
-def train(training: Training, parent: Path, deadline: float) -> Result | None:
-    """One simulation, unless its folder has it already; None if there is no time for it."""
-    folder = parent / training.name
-    if not (folder / "ended.json").exists():
-        if time.time() + longest(training.task, parent) > deadline:
-            return None
-        shutil.rmtree(folder, ignore_errors=True)  # what one that was killed left
-        folder.mkdir(parents=True)
-        with (folder / "said.txt").open("w") as said, redirect_stdout(said):
-            ended = simulate(training.task, training.overrides(folder / "run"), folder / "run")
-        (folder / "ended.json").write_text(json.dumps(ended))
-        result = read_result(training, folder)
-        print(f"{time.strftime('%H:%M:%S')} {training.name}: {result.loss:.4f}, {result.seconds:.0f} s", flush=True)
-    return read_result(training, folder)
-
-
-def longest(task: Task, parent: Path) -> float:
-    """Seconds that a training of the task has taken at most so far."""
-
-    def seconds() -> Iterator[float]:
-        for path in parent.glob(f"{task.name}-*/ended.json"):
-            yield json.loads(path.read_text())["seconds"]
-
-    return max(seconds(), default=0.0)
-
-
-def read_result(training: Training, folder: Path) -> Result:
-    """Of a training that has ended, well or not."""
-    ended = json.loads((folder / "ended.json").read_text())
-    loss = ended.get("validation_loss")
-    records = list(read_metrics(folder / "run" / "metrics.jsonl"))
-    return Result(
-        training,
-        math.inf if loss is None else loss,
-        ended.get("wire_bytes", 0),
-        ended["seconds"],
-        [(each["step"], each["validation_loss"]) for each in records if each.get("validation_loss") is not None],
-        (records[-1] if records else {}) | ended,
-    )
+def _result_of(training: Training, outcome: Trained | Failure) -> Result:
+    if (trained := unless_diverged(training.name, outcome)) is None:
+        return Result(training, math.inf, 0, 0.0, [], {})
+    summary = trained.records[-1] | trained.summary
+    return Result(training, trained.loss, summary["wire_bytes"], summary["seconds"], trained.curve, summary)

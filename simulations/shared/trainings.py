@@ -1,16 +1,15 @@
 """Simulated trainings: what each changes in a config of the repository, and what it came to."""
 
-import json
 import math
-import shutil
 import time
-from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from disttrain.recording.run_folder import RunFolder, read_metrics
-from disttrain.training.config import load_config
+from disttrain.cli.comparing import jobs
+from disttrain.cli.comparing.runner import Outcomes
+from disttrain.recording.run_folder import RunFolder
+from disttrain.training.config import dump, load_config
 from disttrain.training.simulation.gradients import Method
 from disttrain.training.simulation.in_process import Diverged
 from disttrain.training.simulation.run import Simulation, check
@@ -29,6 +28,11 @@ class Task:
     gradients: Method
     """How they are computed: the fastest, so that none has to be tried."""
     settings: tuple[str, ...]
+
+    def job(self, overrides: list[str]) -> jobs.TrainingJob:
+        """Returns the simulation of this task's config with ``overrides``, as `disttrain compare` runs and keeps it."""
+        config = load_config(CONFIGS / self.config, [*overrides, "recording.report=false"]).config
+        return jobs.TrainingJob(dump(config), self.workers, gradients=self.gradients, validates_workers=True)
 
 
 @dataclass(frozen=True)
@@ -51,14 +55,14 @@ class Training:
 
     @property
     def name(self) -> str:
-        """Of its folder."""
+        """A name for messages."""
         compressed = "" if self.method == "dense" else f"-{self.ratio:g}-warmup{self.warmup_steps}"
         for value, default in ((self.reducer, "gather"), (self.compressor, "block_top_k")):
             compressed += "" if value == default else f"-{value}"
         own = "".join(f"-{setting.split('.', 1)[1]}" for setting in self.settings)
         return f"{self.task.name}-{self.method}{compressed}-lr{self.lr:g}{own}-seed{self.seed}-{self.steps}"
 
-    def overrides(self, folder: Path) -> list[str]:
+    def overrides(self) -> list[str]:
         """Of the task's config. A block of 100 makes 1 % and 3 % whole numbers of entries."""
         strategy = ["strategy.name=ddp"]
         if self.method != "dense":
@@ -73,7 +77,6 @@ class Training:
             *self.settings,
             *(f"optimizer.lr={self.lr}", f"training.steps={self.steps}", f"training.seed={self.seed}"),
             *(f"training.validate_every={max(1, self.steps // 4)}", "checkpoint.every=0", "launch.threads=1"),
-            f"run.directory={folder}",
         ]
 
 
@@ -94,24 +97,34 @@ class Result:
     """Steps, bytes sent and validation loss."""
 
 
-def is_kept(training: Training, parent: Path) -> bool:
-    """Whether it was made before."""
-    return (parent / training.name / "ended.json").exists()
+def is_kept(training: Training, folder: Path) -> bool:
+    return Outcomes(folder).outcome(training.task.job(training.overrides())) is not None
 
 
-def train(training: Training, parent: Path) -> Result:
-    """One simulation, unless its folder has it already."""
-    folder = parent / training.name
-    if not is_kept(training, parent):
-        shutil.rmtree(folder, ignore_errors=True)  # what one that was killed left
-        folder.mkdir(parents=True)
-        with (folder / "said.txt").open("w") as said, redirect_stdout(said):
-            ended = simulate(training.task, training.overrides(folder / "run"), folder / "run")
-        (folder / "ended.json").write_text(json.dumps(ended))
-        result = read_result(training, folder)
-        accuracy = "" if result.accuracy is None else f", accuracy {result.accuracy:.2%}"
-        print(f"{time.strftime('%H:%M:%S')} {training.name}: {result.loss:.4f}{accuracy}, {result.seconds:.0f} s", flush=True)
-    return read_result(training, folder)
+def train(training: Training, folder: Path) -> Result:
+    """Simulates in this process, unless ``folder`` has the outcome already."""
+    outcomes, job = Outcomes(folder), training.task.job(training.overrides())
+    if (outcome := outcomes.outcome(job)) is None:
+        outcomes.keep(job, outcome := job.run())
+        tell(training.name, outcome)
+    if (trained := unless_diverged(training.name, outcome)) is None:
+        return Result(training, math.inf, None, 0, 0, 0.0, [])
+    summary, validated = trained.summary, [each for each in trained.records if each.get("validation_loss") is not None]
+    curve = [(each["step"], each["wire_bytes"], each["validation_loss"]) for each in validated]
+    sent = summary["wire_bytes"], summary["ddp_wire_bytes"]
+    return Result(training, trained.loss, summary.get("validation_accuracy"), *sent, summary["seconds"], curve)
+
+
+def tell(name: str, outcome: jobs.Trained | jobs.Failure) -> None:
+    result = f"{outcome.loss:.4f}, {outcome.seconds:.0f} s" if isinstance(outcome, jobs.Trained) else outcome.status
+    print(f"{time.strftime('%H:%M:%S')} {name}: {result}", flush=True)
+
+
+def unless_diverged(name: str, outcome: jobs.Trained | jobs.Failure) -> jobs.Trained | None:
+    """Returns a training's result, or None if it has diverged. Raises a RuntimeError for any other failure."""
+    if isinstance(outcome, jobs.Failure) and outcome.status != "diverged":
+        raise RuntimeError(f"{name}: {outcome.reason}")
+    return outcome if isinstance(outcome, jobs.Trained) else None
 
 
 def simulate(task: Task, overrides: list[str], folder: Path) -> dict[str, Any]:
@@ -125,19 +138,3 @@ def simulate(task: Task, overrides: list[str], folder: Path) -> dict[str, Any]:
         return Simulation(loaded, task.workers, run, StopRequest(), task.gradients).run()
     except Diverged:
         return {"seconds": time.monotonic() - start}
-
-
-def read_result(training: Training, folder: Path) -> Result:
-    """Of a training that has ended, well or not."""
-    ended = json.loads((folder / "ended.json").read_text())
-    loss = ended.get("validation_loss")
-    records = [each for each in read_metrics(folder / "run" / "metrics.jsonl") if each.get("validation_loss") is not None]
-    return Result(
-        training,
-        math.inf if loss is None else loss,
-        None if loss is None else ended.get("validation_accuracy"),
-        ended.get("wire_bytes", 0),
-        ended.get("ddp_wire_bytes", 0),
-        ended["seconds"],
-        [(each["step"], each["wire_bytes"], each["validation_loss"]) for each in records],
-    )

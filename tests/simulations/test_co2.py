@@ -3,15 +3,14 @@
 import json
 import math
 import time
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 from disttrain.training.config import load_config
 from simulations.papers.co2 import __main__ as co2, plan as co2_plan, report as co2_report
 from simulations.papers.co2.plan import CLASSIFIED, CO2, CO2_DEFAULT, COCOD, DDP, DECISIVE, INDICATIVE, LOCAL_SGD, Findings, key
 from simulations.papers.co2.task import draw
 from simulations.papers.co2.trainings import CLASSIFIER, PLM
-from simulations.shared import strategy_trainings
-from simulations.shared.strategy_trainings import Method, Result, Trainer, Training, train
+from simulations.shared.strategy_trainings import Method, Result, Trainer, Training
 from simulations.shared.trainings import CONFIGS
 
 
@@ -21,12 +20,12 @@ def test_no_model_of_the_task_can_do_better_than_was_said():
     assert labels.bincount().min() > 1000
 
 
-def test_every_training_of_the_plan_is_a_valid_config(tmp_path):
+def test_every_training_of_the_plan_is_a_valid_config():
     for task, entries in ((CLASSIFIER, CLASSIFIED), (PLM, [*DECISIVE, *INDICATIVE])):
         for entry in entries:
             for setting in entry.grid or ("",):
                 method = entry.method.having(setting) if setting else entry.method
-                overrides = Training(task, method, 12, 0.01, 0, 720).overrides(tmp_path / "run")
+                overrides = Training(task, method, 12, 0.01, 0, 720).overrides()
                 assert load_config(str(CONFIGS / task.config), overrides).config.strategy.name == method.strategy
 
 
@@ -43,18 +42,19 @@ def test_titles_are_unique_and_the_default_is_the_library_s():
 
 def test_a_training_is_made_once_and_left_out_when_time_is_short(tmp_path):
     training = Training(CLASSIFIER, Method("co2", ("outer_momentum=0.2",)), 4, 0.01, 0, 16)
-    assert train(training, tmp_path, deadline=time.time() - 1) is None
-    first = train(training, tmp_path, math.inf)
-    assert first is not None
-    assert [step for step, _ in first.curve] == [16]
-    assert math.isfinite(first.loss)
-    written = (tmp_path / training.name / "ended.json").stat().st_mtime_ns
-    assert train(training, tmp_path, deadline=0.0) == first
-    assert (tmp_path / training.name / "ended.json").stat().st_mtime_ns == written
+
+    def trained(deadline):
+        with closing(Trainer(tmp_path, deadline, at_once=1)) as trainer:
+            return trainer([training])
+
+    assert trained(deadline=0.0) == []
+    (first,) = trained(math.inf)
+    assert first.curve == [(16, first.loss)]
+    assert first.summary["mean_model_loss"] > 0
+    assert trained(deadline=0.0) == [first]
 
 
-def test_what_there_is_no_time_for_is_left_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(strategy_trainings, "ProcessPoolExecutor", lambda at_once, *_: ThreadPoolExecutor(at_once))
+def test_what_there_is_no_time_for_is_left_out(tmp_path):
     trainer = Trainer(tmp_path, time.time() - 1, at_once=1)
     found = co2_plan.compare(trainer)
     trainer.close()

@@ -117,11 +117,11 @@ def test_a_training_is_kept_and_its_bytes_are_the_payloads(tmp_path, capsys):
     assert [step for step, _, _ in first.curve] == [1, 2, 3, 4]
 
 
-def test_all_trainings_have_configs_and_names_of_their_own(tmp_path):
+def test_all_trainings_have_configs_and_names_of_their_own():
     trainings = [*feedback_plm.trainings(40), *(training_of(method, lrs[0], 40) for method, lrs in GRIDS.items())]
     assert len({training.name for training in trainings}) == len(trainings)
     for training in trainings:
-        config = load_config(str(CONFIGS / training.task.config), training.overrides(tmp_path)).config
+        config = load_config(str(CONFIGS / training.task.config), training.overrides()).config
         assert config.strategy.name == ("ddp" if training.method == "dense" else "compressed")
         config.check_world(training.task.workers)
 

@@ -2,6 +2,7 @@
 
 from statistics import fmean
 
+from disttrain.cli.comparing.results import share_of_gain
 from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast_of_auto
 from disttrain.cli.planning.prediction import Link
 from disttrain.strategies.auto.speedup import Speedup
@@ -10,7 +11,6 @@ from simulations.benchmarks.second_machine import methods
 from simulations.benchmarks.second_machine.study import Study
 from simulations.benchmarks.second_machine.tasks import Case
 from simulations.benchmarks.second_machine.training import STEP_SECONDS, Training
-from simulations.shared.gain import share_of_gain
 from simulations.shared.side_by_side import SideBySide
 
 

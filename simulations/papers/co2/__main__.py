@@ -11,7 +11,7 @@ All by ``disttrain simulate``, 4 workers as rows of one process, with exchanges 
    60 rounds. What decides has three seeds, the others one.
 DDP sees the same batches and averages gradients in every step: tokens are equal.
 
-``--budget`` is in minutes: what would likely end later is left out, which is printed. With ``--folder`` what was done is kept
+``--budget`` is in minutes: what has not ended by then is left out, which is printed. With ``--folder`` what was done is kept
 there, and not done again. Prints tables and sentences; writes results/local_updates.json and draws results/local_updates.png.
 """
 
