@@ -35,7 +35,7 @@ def test_a_layer_that_does_harm_is_named_without_being_asked_for(compared):
 @pytest.mark.parametrize("preference", [False, True])
 def test_adapters_are_compared_and_the_winner_trains_as_it_is(compared, tmp_path, preference):
     pytest.importorskip("peft")
-    config = write_config(tmp_path, save_model(tmp_path / "base"), preference)
+    config = write_config(tmp_path, {"path": str(save_model(tmp_path / "base"))}, preference)
     result = compared("--keep-rate", "--step-time", "1s", "model.lora={rank: 2}", "training.steps=16", config=config)
     assert result.code == 0
     assert {row["status"] for name, row in result.rows.items() if name != "fedamd"} == {"finished"}
