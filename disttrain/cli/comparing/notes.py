@@ -1,5 +1,6 @@
 """The sentences below a comparison's table: what the figures show, and how far they can be trusted."""
 
+import math
 from collections.abc import Iterator, Sequence
 
 from disttrain.cli.comparing.rates import MOST_FACTOR
@@ -87,7 +88,9 @@ def _details(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[
         yield from (("warning", f"{listed([row])}: {warning}") for warning in row.warnings)
         if "period" in row.metrics and "delay" in row.metrics:
             choice = f"rounds of {row.metrics['period']:g} steps" if row.metrics["delay"] else "gradients in every step"
-            yield "choice", f"on this link, {listed([row])} takes {choice}"
+            caveat = ". If a real run finds a fast link and takes ddp, lower its rate to that of ddp"
+            needs_caveat = row is results.winner and row.metrics["delay"] and (row.rate or 0.0) > (results[DDP].rate or math.inf)
+            yield "choice", f"on this link, {listed([row])} takes {choice}" + caveat * bool(needs_caveat)
     if at_edge := [row for row in rows if row.rate_factor in (MOST_FACTOR, 1 / MOST_FACTOR)]:
         yield "rate", f"the search has ended at its limit for {listed(at_edge)}: a rate beyond it may be better"
 
