@@ -105,7 +105,8 @@ def _inequalities(results: ComparisonResults, rows: Sequence[RowResult]) -> Iter
         yield "samples", f"the loss of {listed(fewer)} is not on the same held-out samples as that of ddp. {cure}"
     clearly_better = (ddp.loss or 0.0) - (results.noise or 0.0)
     if ahead := [row for row in rows if row.optimizer == ddp.optimizer and (row.loss or 0.0) < clearly_better]:
-        yield "gain", f"the loss of {listed(ahead)} is below that of ddp. An outer step can do that, and may help one worker too"
+        cause = "A strategy's own momentum can do that, and may help one worker too"
+        yield "gain", f"the loss of {listed(ahead)} is below that of ddp. {cause}"
     if others := [row for row in rows if row.optimizer != results[DDP].optimizer and row.workers != 1 and row.share is not None]:
         example = f"To see what it gives one worker, add --row 'alone {others[0].optimizer}'"
         yield "optimizer", f"the share of {listed(others)} includes the effect of another optimizer. {example}"
