@@ -10,7 +10,7 @@ from disttrain.cli.comparing.study import Study
 from disttrain.core.log import logger
 from disttrain.recording.display import readable_seconds
 
-SILENT_SECONDS = 60.0
+LONGEST_SILENCE_SECONDS = 60.0
 
 
 class ProgressLines:
@@ -30,7 +30,7 @@ class ProgressLines:
             result = f"loss {outcome.loss:.4f}" if isinstance(outcome, Trained) else outcome.status if outcome else ""
             reason = f": {outcome.reason}" if isinstance(outcome, Failure) and outcome.status != "diverged" else ""
             self._log(f"{self._title(job)}: {result}{reason}")
-        elif time.monotonic() > self._last_line + SILENT_SECONDS:
+        elif time.monotonic() > self._last_line + LONGEST_SILENCE_SECONDS:
             running = [self._title(each) for each in self._study.runner.running if isinstance(each, TrainingJob)]
             self._log(f"still training {'; '.join(running[:3])}{' and others' * (len(running) > 3)}")
 

@@ -84,13 +84,19 @@ def measure(
         return objective.evaluate_all(module, (to_device(device, dataset.batch(each)) for each in indices))
 
 
-def validate_workers(replicas: Replicas, evaluate: Evaluate) -> tuple[dict[str, float], dict[int, float]]:
-    """Validates the mean of all workers' models, and a sample of single workers' models.
+def validate_model(replicas: Replicas, exported: Tensor, evaluate: Evaluate) -> dict[str, float]:
+    """Validates the exported model ``[1, d]``, and returns the metrics for a record."""
+    return {f"validation_{name}": value for name, value in evaluate(replicas.load(exported)).items()}
+
+
+def validate(replicas: Replicas, exported: Tensor, evaluate: Evaluate) -> tuple[dict[str, float], dict[int, float]]:
+    """Validates the exported model ``[1, d]``, the mean of all workers' models, and a sample of single workers' models.
 
     Returns the metrics for a record, and the loss of each sampled worker.
     """
+    record = validate_model(replicas, exported, evaluate)
     mean = evaluate(replicas.load(rank_ordered_mean(replicas.x)[None]))
-    record = {f"mean_model_{name}": value for name, value in mean.items()}
+    record |= {f"mean_model_{name}": value for name, value in mean.items()}
     sample = range(0, len(replicas), -(-len(replicas) // SAMPLED_WORKERS))
     single = {r: evaluate(replicas.load(replicas.x[r : r + 1], r)) for r in sample}
     for name in mean:

@@ -30,7 +30,7 @@ from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.training.simulation.in_process import Diverged, InProcessRun, cpu_only, ignored_emulation
 from disttrain.training.simulation.memory import MemoryForecast, activation_bytes, forecast
-from disttrain.training.simulation.replicas import Evaluate, Replicas, measure, validate_workers
+from disttrain.training.simulation.replicas import Replicas, measure, validate, validate_model
 from disttrain.training.simulation.uneven import UnevenRows
 from disttrain.training.worker.accounts import ddp_step_bytes
 from disttrain.training.worker.assembly import batch_rules, expect_samples
@@ -241,11 +241,9 @@ class Simulation(InProcessRun):
     def validate(self) -> dict[str, float]:
         exported = self._result if self.completed else self._strategy.evaluation()
         evaluate = partial(measure, self.config.training, self.corpus.validation, self.objective, device=self.device)
-        record = {f"validation_{name}": value for name, value in evaluate(self._replicas.load(exported)).items()}
-        return record | self._validate_workers(evaluate) if self.validates_workers else record
-
-    def _validate_workers(self, evaluate: Evaluate) -> dict[str, float]:
-        record, losses = validate_workers(self._replicas, evaluate)
+        if not self.validates_workers:
+            return validate_model(self._replicas, exported, evaluate)
+        record, losses = validate(self._replicas, exported, evaluate)
         line = {
             "step": self.steps_made,
             "training_losses": (self._losses / self._weights).tolist(),
