@@ -477,7 +477,7 @@ def test_a_module_that_fails_is_one_clear_mistake(mistakes, folder, body, reason
     ]
 
 
-@pytest.mark.parametrize("name", ["no_such_module", ".relative", "''", "a b", "5", "[x]"])
+@pytest.mark.parametrize("name", ["no_such_module", ".relative", "''", "no such module", "5", "[x]"])
 def test_what_is_no_module_is_a_mistake(mistakes, name):
     assert mistakes(f"imports: [{name}]")[0].startswith("run.yaml:1: imports[0]: ")
 
