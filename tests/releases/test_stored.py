@@ -32,9 +32,9 @@ RUNS = [
 ]
 NEAR = 0.02
 """The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
-UNGUARDED = {} if torch.__version__.startswith("2.13.") else {("93ea49e", "co2"): 0.25}
-"""The limit for runs of COSMOS with ``parity: reference``, which scales rounding errors up to whole steps. With another torch,
-their matrices end up to 0.14 away. AdamW steps their biases, so these keep the usual limit."""
+UNGUARDED = {("93ea49e", "co2"): 0.25}
+"""The limit for runs of COSMOS with ``parity: reference``, which scales rounding errors up to whole steps. With another torch or
+processor, their matrices end up to 0.14 away. AdamW steps their biases, so these keep the usual limit."""
 
 
 def distance(one, other, suffix=""):
