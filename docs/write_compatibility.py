@@ -26,14 +26,16 @@ NOTES = """
   gives the optimizer a closure, so no Trainer runs it.
 - **`--elastic`:** the same holds for a script's `join=`, except that `attach(join=…)` refuses `one_byte`.
 - **Private:** [an elastic run whose sites see only means](how-to/keep_a_run_private.md).
-- **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic.
+- **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic. Strategies with
+  gradients [form them by hosts](how-to/train_on_ethernet.md#a-host-sends-once).
 - **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
   begins the strategy anew.
 - **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](how-to/choose_an_optimizer.md).
 - **Sharded:** [`training.sharding=fsdp`](how-to/train_a_large_model.md), with every optimizer. A sharded Trainer needs `join=`
-  for any strategy but `ddp`.
-- **`auto`** is `thin_link` with rounds that fit the link. On a fast link it averages gradients instead, but not in elastic runs.
+  for rounds and gossip.
+- **`auto`** is `thin_link` with rounds that fit the link. From about 2 bits on it averages gradients instead, but not in elastic
+  or sharded runs.
 - **Federated algorithms** are not strategies. They run [from a config](how-to/train_federated.md), between real sites or
   simulated, and not under `Run` or `attach`.
 """

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from disttrain.driver.attachment import attach
 from disttrain.strategies import Strategy
+from disttrain.strategies.roles import delays_gradients, late_gradients_of
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -81,6 +82,8 @@ def record(
         loss(model, inputs, targets).backward()
         optimizer.step()
         optimizer.zero_grad()
+        if delays_gradients(strategy):  # backward ran after a trial step
+            gradients[-1] = late_gradients_of(strategy).own[0].clone()
         parameters.append(strategy.x[0].clone())
     result = strategy.finish().clone()
     traffic = world.traffic.payload_bytes - counted[0], world.traffic.wire_bytes - counted[1]

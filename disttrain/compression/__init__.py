@@ -1,14 +1,16 @@
 """Compression of gradients and deltas: compressors, error feedback, and the collectives that average compressed payloads.
 
-Begin with `base.py`, the interface of a compressor, which `quantize.py`, `sparse.py` and `power_sgd.py` implement. Then read
-`compressed_mean.py`: it combines a compressor with a rule of `error_feedback.py` and a collective of `reducers.py`.
-`coordinator_mean.py` and `robust_means.py` are a coordinator's side. `peers.py` and `bounded_mean.py` serve gossip, uncompressed.
+Begin with `base.py`, the interface of a compressor, which `row_column/`, `quantize.py`, `sparse.py` and `power_sgd.py` implement.
+Then read `compressed_mean.py`: it combines a compressor with a rule of `error_feedback.py` and a collective of `reducers.py`.
+`grouped_mean.py` lets a host send once. `coordinator_mean.py` and `robust_means.py` are a coordinator's side. `peers.py` and
+`bounded_mean.py` serve gossip, uncompressed.
 """
 
 from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Identity, Variance, compressors
 from disttrain.compression.error_feedback import EF14, EF21, EF21SGDM, EControl, Feedback, NoFeedback, feedbacks
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import QSGD, Int8, LowBit, ScaledSign
+from disttrain.compression.row_column.compressor import RowColumn
 from disttrain.compression.sparse import BlockTopK, RandK, TopK
 
 __all__ = [
@@ -29,6 +31,7 @@ __all__ = [
     "NoFeedback",
     "PowerSGD",
     "RandK",
+    "RowColumn",
     "ScaledSign",
     "TopK",
     "Variance",

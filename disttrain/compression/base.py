@@ -7,15 +7,17 @@ whether all of the input was finite: a quantizer would hide a NaN, and with it a
 An entry that is exactly zero decodes to exactly zero, so weights that no worker changes stay as they are.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from math import prod
+from typing import ClassVar, Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from disttrain.core.component import ComponentConfig, Registry
+from disttrain.worlds.parts import Parts
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,17 @@ class Variance:
 Bound = Contraction | Variance
 
 
+class Recurrence(NamedTuple):
+    """A rule of feedback in the form that a compressor can fuse with its own passes.
+
+    It has an ``error`` e, an ``estimate`` h, or both. It sends q = C(g − h + fed_back · e); then e ← g − h + kept · e − q, and
+    h ← h + q.
+    """
+
+    fed_back: float = 0.0
+    kept: float = 0.0
+
+
 class Compressor(ComponentConfig):
     """Turns vectors ``[..., d]`` into payloads whose length depends on ``d`` alone.
 
@@ -48,9 +61,29 @@ class Compressor(ComponentConfig):
     """Whether payloads could be summed instead of gathered."""
     has_level_zero: ClassVar[bool] = True
     """Whether small entries beside large ones become zero. If not, an error that is fed back never comes to rest."""
+    fuses_feedback: ClassVar[bool] = False
+    """Whether the compressor has :meth:`encode_with_feedback_`."""
 
     def __str__(self) -> str:
         return f"{self.name}({', '.join(f'{key}={value}' for key, value in self if key != 'name')})"
+
+    def for_shape(self, shape: Sequence[int]) -> "Compressor":
+        """Returns the compressor for the vector of a parameter. Most treat all shapes alike, and return themselves."""
+        return self.with_columns(self.columns_for(shape))
+
+    def columns_for(self, shape: Sequence[int]) -> int:
+        """Returns all that the compressor needs to know of a parameter's shape: the length of its rows, or 0."""
+        return 0
+
+    def with_columns(self, columns: int) -> "Compressor":
+        return self
+
+    def bytes_for(self, shape: Sequence[int]) -> int:
+        return self.for_shape(shape).payload_bytes(prod(shape))
+
+    def parts(self, shape: Sequence[int], count: int) -> Parts:
+        """Returns how a parameter is cut if ``count`` workers each average one part of it."""
+        return Parts.flat(prod(shape), count)
 
     def bound(self, d: int) -> Bound:
         """Returns the error bound for vectors of ``d`` entries, up to rounding in float32 and without denormal entries."""
@@ -67,6 +100,10 @@ class Compressor(ComponentConfig):
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
         """Compresses floats ``[..., d]`` to uint8 ``[..., payload_bytes(d)]``; random ones need ``keys``, int64 ``[...]``."""
+        raise NotImplementedError
+
+    def encode_with_feedback_(self, g: Tensor, rule: Recurrence, old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> Tensor:
+        """Compresses what a ``rule`` sends for ``g``, and writes its ``new`` states, which are float32 and shaped like ``g``."""
         raise NotImplementedError
 
     def decode(self, payload: Tensor, d: int) -> Tensor:

@@ -8,8 +8,8 @@ part, and sees all of its terms. That sends as much as an all-reduce of a vector
 
 from torch import Tensor
 
-from disttrain.compression.reducers import cut
 from disttrain.worlds.messages import PLAIN, Floats, Header, Message
+from disttrain.worlds.parts import cut
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import World
 

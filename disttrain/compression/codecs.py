@@ -4,25 +4,32 @@ A world needs a codec to guard a message, to join it from shards, or to have a c
 parameter after another, in the order of :func:`by_shape`.
 """
 
-import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.coordinator_mean import Runs, by_vectors, codec_spec_for, compressor_of_mean
+from disttrain.compression.coordinator_mean import (
+    Runs,
+    VectorRun,
+    by_vectors,
+    codec_spec_for,
+    compressor_of_mean,
+    norm_of_message,
+)
 from disttrain.core.parameters import Layout, Unit
 from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.messages import Codec, Floats, packed
+from disttrain.worlds.parts import Parts
 
 
 class PackedFloats(Floats):
     """Plain floats, without gaps between parameters."""
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(_in_order(layout), int)
+        return packed(_in_order(layout), lambda unit: unit.numel)
 
 
 @dataclass(frozen=True)
@@ -38,24 +45,38 @@ class Encoded(Codec):
         return by_vectors(rows, self.runs, self.compressor)
 
     def norm_of(self, row: Tensor) -> float:
-        parts = zip(self.split(row[None]), self.runs, strict=True)
-        return math.hypot(*(self.compressor.norm_of(part[:, 0], size) for part, (_, size) in parts))
+        return norm_of_message(row, self.runs, self.compressor)
 
     def codec_spec(self, rows: Tensor) -> CodecSpec | None:
-        return codec_spec_for(self.compressor, [size for count, size in self.runs for _ in range(count)], self.dtype)
+        return codec_spec_for(self.compressor, self.runs, self.dtype)
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(_in_order(layout), self.compressor.payload_bytes)
+        return packed(_in_order(layout), lambda unit: self.compressor.bytes_for(unit.shape))
 
     def of(self, layout: Layout) -> "Encoded":
-        return replace(self, runs=[(1, unit.numel) for unit in _in_order(layout)])
+        return replace(self, runs=[run_of(unit, self.compressor) for unit in _in_order(layout)])
 
     @property
     def of_the_mean(self) -> "Encoded":
         return replace(self, compressor=compressor_of_mean(self.compressor))
 
     def zeros(self, entries: int, like: Tensor) -> Tensor:
-        return self.compressor.encode(torch.zeros(1, entries, device=like.device))
+        return self.compressor.for_shape((entries,)).encode(torch.zeros(1, entries, device=like.device))
+
+
+@dataclass(frozen=True)
+class EncodedParts(Codec):
+    """A compressor's payloads of one part of each parameter, as they travel in two phases. ``parts_of`` cuts a shape."""
+
+    compressor: Compressor
+    parts_of: Callable[[Sequence[int]], Parts]
+
+    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(_in_order(layout), lambda unit: self.compressor.bytes_for(self.parts_of(unit.shape).shape))
+
+
+def run_of(unit: Unit, compressor: Compressor, number: int = 1) -> VectorRun:
+    return VectorRun(number, unit.numel, compressor.columns_for(unit.shape))
 
 
 def by_shape(units: Sequence[Unit]) -> list[list[int]]:

@@ -28,7 +28,7 @@ from disttrain.compression.error_feedback import EF14, Exchanged, Feedback, NoFe
 from disttrain.compression.estimates import EstimateTracker
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
-from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase, cut, part_of
+from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Exchange, Gather, Proposal, TwoPhase
 from disttrain.compression.vector_passes import fill_, fresh_zeros, in_pieces, is_at_least, is_zero, piece_entries
 from disttrain.compression.zeros import at_rest
 from disttrain.core import random
@@ -142,24 +142,25 @@ class CompressedMean:
         seed: int,
         may_drop: bool = True,
         whole: Layout | None = None,
+        relays_parts: bool = False,
     ) -> None:
         """Lays out the parameters' states, and chooses the exchange. Vectors have at most the precision of ``dtype``.
 
         With ``may_drop``, the caller may leave out :meth:`advance` after an exchange, as if there had been none. In a sharded
-        worker, ``layout`` has only this process's parameters, and ``whole`` has all.
+        worker, ``layout`` has only this process's parameters, and ``whole`` has all. Such a worker takes two phases only
+        with ``relays_parts``, because the caller must then describe the servers' errors by :meth:`entries_in`.
         """
         self.layout, self.world, self.seed = layout, world, seed
         self._whole = whole or layout
         self._is_relayed = world.elastic or world.part.is_joined  # by a store, or by the leader of a sharded worker
         reducer = self.reducer_name
-        if self._is_relayed and reducer == "auto" and not self.compressor.is_linear:
+        if (world.elastic or (self._is_relayed and not relays_parts)) and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"  # two phases would divide states among workers
-        self.exchange = self.exchange_for(layout.units, world.size, reducer)
+        self.exchange = self.exchange_for(self._whole.units, world.size, reducer)
         like = torch.empty(0, dtype=torch.promote_types(dtype, torch.float32), device=device)
         self.local_kinds = self.feedback.local + self.exchange.local
         rows = dict.fromkeys(self.local_kinds, len(world.ids)) | dict.fromkeys(self.feedback.shared + self.exchange.shared, 1)
-        own = self.feedback.local + self.feedback.shared
-        sizes = [dict.fromkeys(own, unit.numel) | dict(self.exchange.sizes(unit, world.size)) for unit in layout.units]
+        sizes = [self._sizes(unit) for unit in layout.units]
         keeps_old = may_drop or self.copies_of_errors(world) > 1
         in_place = not keeps_old and isinstance(self.feedback, EF14)  # which reads an error before it writes the new one
         self._estimates = EstimateTracker(world.ids) if self.feedback.means and world.elastic else None
@@ -168,6 +169,14 @@ class CompressedMean:
         self._numbers = {unit.name: number for each in (layout, self._whole) for number, unit in enumerate(each.units)}
         for unit in layout.units:
             self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
+
+    def _sizes(self, unit: Unit) -> dict[str, int]:
+        own = dict.fromkeys(self.feedback.local + self.feedback.shared, unit.numel)
+        return own | dict(self.exchange.sizes(unit, self.world.size))
+
+    def entries_in(self, kind: str, unit: Unit) -> int:
+        """Returns how many entries a parameter has in one kind of state."""
+        return self._sizes(unit).get(kind, 0)
 
     @staticmethod
     def copies_of_errors(world: World) -> int:
@@ -222,7 +231,7 @@ class CompressedMean:
             vectors = [scales.scaled(x, lane.positions) for x in vectors]
         groups = alike(units, vectors)
         used = _are_used(lane, groups) if may_be_unused and not self._is_relayed else {}
-        proposals = [self._propose(*group, into) for group in groups]
+        proposals = [self._propose(*group, into, may_fuse=header.work is None) for group in groups]
         means, finite, attendance = dict[str, Tensor](), [], lane.everybody(Weights(lane.size))
         for (together, x), proposal, result in zip(groups, proposals, self.exchange.run(lane, proposals, header), strict=True):
             attendance = result.attendance or attendance
@@ -230,7 +239,10 @@ class CompressedMean:
                 return self._without_a_mean(vectors, attendance)
             if not self.feedback.means and (idle := attendance.weights.idle_rows(header.work)):
                 result = _without_idle(result, x, idle)
-            mean = self.feedback.commit(result, proposal.old, proposal.new)
+            if proposal.fused is None:
+                mean = self.feedback.commit(result, proposal.old, proposal.new)
+            else:
+                mean = self.feedback.commit_fused(result.mean, proposal.old, proposal.new)
             self.memory.write(together, proposal.new)
             finite.append(result.finite)
             for unit, each in zip(together, mean, strict=True):
@@ -253,7 +265,7 @@ class CompressedMean:
 
         Fixed workers with estimates, as in EF21, always scale: the mean estimate would be wrong after a change of weights.
         """
-        is_gathered = self._is_relayed or isinstance(self.exchange, Gather)
+        is_gathered = isinstance(self.exchange, Gather) or (self._is_relayed and not isinstance(self.exchange, TwoPhase))
         return self.world.elastic or (is_gathered and not self.feedback.shared)
 
     def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
@@ -311,7 +323,8 @@ class CompressedMean:
         """Whether each worker's message can be decoded alone."""
         return isinstance(self.exchange, Gather | AllReduce)
 
-    def _propose(self, units: Sequence[Unit], x: Tensor, into: Tensor | None) -> Proposal:
+    def _propose(self, units: Sequence[Unit], x: Tensor, into: Tensor | None, may_fuse: bool) -> Proposal:
+        """A payload whose weight is not known yet may count for nothing, and so must not be fused with the feedback."""
         old, new = self.memory.stacked(units)
         keys = None
         if self.compressor.is_random:
@@ -319,6 +332,9 @@ class CompressedMean:
             own = [draw_keys(self.seed, number, int(self.exchanges), self.world.ids) for number in numbers]
             keys = torch.stack(own).to(x.device, non_blocking=True)
         place = None if into is None or len(units) > 1 else units[0].flat(into)[None]
+        is_float32 = all(state.dtype == torch.float32 for state in old.values())
+        if may_fuse and is_float32 and self.feedback.recurrence and self.exchange.can_fuse(units[0], self.world.size):
+            return Proposal(units[0], x, old, new, keys, place, fused=self.feedback.recurrence)
         hold_back = partial(_without_resting, x, units[0].shape) if self.holds_errors else None
         return Proposal(units[0], self.feedback.propose(x, old, new), old, new, keys, place, hold_back)
 
@@ -353,16 +369,20 @@ class CompressedMean:
             mean = self.feedback.means.get(kind)
             everybody = torch.stack([each[kind][0] for each in saved]).mean(0) if mean is None else self.memory.now[mean]
             self.memory.now[kind].copy_(everybody)
-        if SERVER_ERROR not in saved[0] or self.feedback.means:
-            return  # estimates that begin as their mean have no such error
-        sizes = [part_of(unit, len(saved)) for unit in self.layout.units]
-        by_unit = zip(*(each[SERVER_ERROR][0].split(sizes) for each in saved), strict=True)
-        for unit, parts in zip(self.layout.units, by_unit, strict=True):
-            state, whole = self.memory.of(unit), torch.cat(parts)[: unit.numel]
+        if SERVER_ERROR not in saved[0] or self.feedback.means or self._is_relayed:
+            return  # estimates that begin as their mean have no such error, and a sharded worker sees only its own
+        cuts = [self.compressor.parts(unit.shape, len(saved)) for unit in self.layout.units]
+        by_unit = torch.cat([each[SERVER_ERROR] for each in saved]).split([parts.numel for parts in cuts], dim=1)
+        for unit, parts, errors in zip(self.layout.units, cuts, by_unit, strict=True):
+            state, whole = self.memory.of(unit), parts.join(errors)
             if SERVER_ERROR in state:
-                state[SERVER_ERROR].copy_(cut(whole, self.world.size)[self.world.positions])
+                state[SERVER_ERROR].copy_(self.compressor.parts(unit.shape, self.world.size).cut(whole)[self.world.positions])
             else:  # payloads are gathered now: every worker adds it to its own error
                 state["error"].add_(whole.to(state["error"].device))
+
+    def take_whole(self, states: Mapping[str, Tensor]) -> None:
+        for kind, whole in states.items():
+            self.memory.now[kind].copy_(whole)
 
     # --- what it costs -----------------------------------------------------------------------------------------------
 

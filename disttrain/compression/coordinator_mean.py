@@ -16,6 +16,7 @@ unless the run's owner has chosen a mean of `robust_means.py`.
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 import numpy as np
 import psutil
@@ -46,7 +47,7 @@ def can_average(spec: CodecSpec, size: int) -> bool:
     try:
         compressor = Compressor.model_validate(spec.compressor)
         has_its_mean = Compressor.model_validate(spec.mean_compressor) == compressor_of_mean(compressor)
-        return has_its_mean and size == sum(count * compressor.payload_bytes(entries) for count, entries in spec.vectors)
+        return has_its_mean and size == sum(run.number * run.payload_bytes(compressor) for run in _runs_of(spec))
     except (ArithmeticError, RuntimeError, TypeError, ValueError):
         return False
 
@@ -57,11 +58,27 @@ A_LARGE_VECTOR = 2**20
 MOST_STACKED = 2**22
 """The entries of a mean that are computed at a time, unless one vector has more."""
 
-Runs = Sequence[tuple[int, int]]
-"""The sizes of a message's vectors, run-length encoded as pairs of (number of vectors, entries of each).
 
-In this module's code, a ``run`` is one such pair, and not a training run.
-"""
+class VectorRun(NamedTuple):
+    """A ``number`` of vectors that follow each other in a message, each with ``size`` entries in rows of ``columns``.
+
+    In this module's code, a ``run`` is one of these, and not a training run.
+    """
+
+    number: int
+    size: int
+    columns: int = 0
+
+    def payload_bytes(self, compressor: Compressor) -> int:
+        return compressor.with_columns(self.columns).payload_bytes(self.size)
+
+
+Runs = Sequence[VectorRun]
+
+
+def _runs_of(spec: CodecSpec) -> Runs:
+    columns = spec.columns or [0] * len(spec.vectors)
+    return [VectorRun(*vectors, each) for vectors, each in zip(spec.vectors, columns, strict=True)]
 
 
 def compressor_of_mean(compressor: Compressor) -> Compressor:
@@ -70,24 +87,31 @@ def compressor_of_mean(compressor: Compressor) -> Compressor:
     return next((each for each in OF_MEANS if each.payload_bytes(A_LARGE_VECTOR) >= least), OF_MEANS[-1])
 
 
-def codec_spec_for(compressor: Compressor, sizes: Sequence[int], dtype: torch.dtype) -> CodecSpec | None:
-    """Describes a message of vectors with these ``sizes``. None for a user's own compressor, which no coordinator knows."""
+def codec_spec_for(compressor: Compressor, runs: Runs, dtype: torch.dtype) -> CodecSpec | None:
+    """Describes a message of such vectors. None for a user's own compressor, which no coordinator knows."""
     if not type(compressor).__module__.startswith("disttrain.compression."):
         return None
     of_mean = compressor_of_mean(compressor)
+    runs = [VectorRun(sum(run.number for run in alike), *kind) for kind, alike in groupby(runs, key=lambda run: run[1:])]
     return CodecSpec(
         compressor=compressor.model_dump(mode="json"),
         mean_compressor=of_mean.model_dump(mode="json"),
         dtype=str(dtype).removeprefix("torch."),
-        vectors=tuple((len(list(run)), size) for size, run in groupby(sizes)),
-        mean_bytes=sum(map(of_mean.payload_bytes, sizes)),
+        vectors=tuple((run.number, run.size) for run in runs),
+        columns=tuple(run.columns for run in runs) if any(run.columns for run in runs) else (),
+        mean_bytes=sum(run.number * run.payload_bytes(of_mean) for run in runs),
     )
 
 
 def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Tensor]:
     """Returns views ``[c, n, bytes]`` of ``messages [n, b]``, one for each run of c vectors."""
-    places = messages.split([count * compressor.payload_bytes(size) for count, size in runs], dim=-1)
-    return [place.unflatten(-1, (count, -1)).movedim(-2, 0) for place, (count, _) in zip(places, runs, strict=True)]
+    places = messages.split([run.number * run.payload_bytes(compressor) for run in runs], dim=-1)
+    return [place.unflatten(-1, (run.number, -1)).movedim(-2, 0) for place, run in zip(places, runs, strict=True)]
+
+
+def norm_of_message(message: Tensor, runs: Runs, compressor: Compressor) -> float:
+    parts = zip(by_vectors(message[None], runs, compressor), runs, strict=True)
+    return math.hypot(*(compressor.with_columns(run.columns).norm_of(part[:, 0], run.size) for part, run in parts))
 
 
 class PayloadAverager:
@@ -101,7 +125,7 @@ class PayloadAverager:
         self._spec, self._dtype = spec, getattr(torch, spec.dtype)
         configs = spec.compressor, spec.mean_compressor
         self._compressors = None if spec.compressor is None else [Compressor.model_validate(each) for each in configs]
-        self._runs = [each for run in spec.vectors for each in _portions(*run)]
+        self._runs = [each for run in _runs_of(spec) for each in _portions(run)]
         self._errors: list[Tensor] = []
         self._next_errors = self._errors
 
@@ -115,8 +139,7 @@ class PayloadAverager:
     def _norm_of(self, message: Tensor) -> float:
         if self._compressors is None:
             return length_of(message)
-        parts = zip(by_vectors(message[None], self._runs, self._compressors[0]), self._runs, strict=True)
-        return math.hypot(*(self._compressors[0].norm_of(part[:, 0], size) for part, (_, size) in parts))
+        return norm_of_message(message, self._runs, self._compressors[0])
 
     def mean(self, payloads: Sequence[Payload]) -> tuple[Payload, Sequence[float] | None]:
         """Returns the encoded mean, and each sender's weight in it. The weights are None if the payloads carry no work."""
@@ -140,8 +163,8 @@ class PayloadAverager:
         assert self._compressors is not None
         compressor = self._compressors[0]
         for received, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
-            mean = torch.zeros(run, dtype=self._dtype, device=CPU)
-            compressor.add_decoded_mean_(mean, received, weights)
+            mean = torch.zeros(run.number, run.size, dtype=self._dtype, device=CPU)
+            compressor.with_columns(run.columns).add_decoded_mean_(mean, received, weights)
             yield mean
 
     def _robust_mean(self, rows: Tensor, work: Sequence[float]) -> Tensor:
@@ -149,7 +172,7 @@ class PayloadAverager:
             return self._config.mean(rows, work)
         norms = self._exact_norms(rows) if self._config.rule == "clipped" else None
         parts = zip(self._decoded(rows), self._runs, strict=True)
-        return self._compressed(self._config.mean(part, work, norms).view(run) for part, run in parts)
+        return self._compressed(self._config.mean(part, work, norms).view(run.number, run.size) for part, run in parts)
 
     def _exact_norms(self, rows: Tensor) -> list[float]:
         """Decodes the payloads, for a compressor's own ``norm_of`` may only estimate."""
@@ -160,8 +183,8 @@ class PayloadAverager:
         """Yields ``[n, c · size]`` for each run of c vectors."""
         assert self._compressors is not None
         compressor = self._compressors[0]
-        for received, (_, size) in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
-            yield compressor.decode(received, size).to(self._dtype).transpose(0, 1).flatten(1)
+        for received, run in zip(by_vectors(rows, self._runs, compressor), self._runs, strict=True):
+            yield compressor.with_columns(run.columns).decode(received, run.size).to(self._dtype).transpose(0, 1).flatten(1)
 
     def _compressed(self, means: Iterable[Tensor]) -> Tensor:
         assert self._compressors is not None
@@ -183,7 +206,7 @@ class PayloadAverager:
         return rows.view(self._dtype) if self._compressors is None else rows
 
 
-def _portions(count: int, size: int) -> Runs:
-    """Cuts a run of ``count`` vectors into runs of about ``MOST_STACKED`` entries at most, to limit memory."""
-    most = max(1, MOST_STACKED // max(1, size))
-    return [(min(most, count - start), size) for start in range(0, count, most)]
+def _portions(run: VectorRun) -> Runs:
+    """Cuts a run into runs of about ``MOST_STACKED`` entries at most, to limit memory."""
+    most = max(1, MOST_STACKED // max(1, run.size))
+    return [run._replace(number=min(most, run.number - start)) for start in range(0, run.number, most)]

@@ -17,7 +17,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.base import Compressor, Contraction
+from disttrain.compression.base import Compressor, Contraction, Recurrence
 from disttrain.compression.quantize import LowBit
 from disttrain.compression.vector_passes import in_pieces
 from disttrain.core.component import ComponentConfig, Registry
@@ -73,6 +73,15 @@ class Feedback(ComponentConfig):
         """Completes ``new``, and returns the mean gradient for the optimizer, ``[1, d]``."""
         return exchanged.mean
 
+    @property
+    def recurrence(self) -> Recurrence | None:
+        """The rule's local part for a compressor that fuses it, which replaces :meth:`propose`; None if it has no such form."""
+        return None
+
+    def commit_fused(self, mean: Tensor, old: State, new: State) -> Tensor:
+        """Takes the place of :meth:`commit` if the compressor has written the local states."""
+        return mean
+
 
 feedbacks = Registry(Feedback, "feedback")
 
@@ -116,6 +125,10 @@ class EF14(Feedback):
         exchanged.add_own_(new["error"], scale=-1.0)
         return exchanged.mean
 
+    @property
+    def recurrence(self) -> Recurrence | None:
+        return Recurrence(self.decay, self.decay) if type(self) is EF14 else None  # a subclass may be another rule
+
 
 @feedbacks.register
 class EF21(Feedback):
@@ -140,7 +153,14 @@ class EF21(Feedback):
 
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:
         exchanged.add_own_(new["estimate"].copy_(old["estimate"]), scale=1.0)
-        return torch.add(old["mean_estimate"], exchanged.mean, out=new["mean_estimate"]).clone()
+        return self.commit_fused(exchanged.mean, old, new)
+
+    @property
+    def recurrence(self) -> Recurrence | None:
+        return Recurrence() if type(self) is EF21 else None
+
+    def commit_fused(self, mean: Tensor, old: State, new: State) -> Tensor:
+        return torch.add(old["mean_estimate"], mean, out=new["mean_estimate"]).clone()
 
 
 @feedbacks.register
@@ -203,3 +223,7 @@ class EControl(EF21):
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:
         exchanged.add_own_(new["error"], scale=-1.0)
         return super().commit(exchanged, old, new)
+
+    @property
+    def recurrence(self) -> Recurrence | None:
+        return Recurrence(self.eta, 1.0) if type(self) is EControl and self.eta else None

@@ -27,12 +27,13 @@ from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
 from disttrain.compression.error_feedback import Exchanged
-from disttrain.compression.reducers import Exchange, Proposal, as_sent, averaged, cut
+from disttrain.compression.reducers import Exchange, Proposal, as_sent, averaged
 from disttrain.compression.zeros import may_have_zeros
 from disttrain.core.parameters import Unit
 from disttrain.core.products import product
 from disttrain.core.random import Stream, generator
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
+from disttrain.worlds.parts import cut
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World

@@ -13,17 +13,18 @@ from functools import partial
 from typing import ClassVar
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain.compression.base import Compressor, is_finite
-from disttrain.compression.codecs import Encoded, PackedFloats
+from disttrain.compression.base import Compressor, Recurrence, is_finite
+from disttrain.compression.codecs import Encoded, EncodedParts, PackedFloats, run_of
 from disttrain.compression.error_feedback import Exchanged, State
 from disttrain.compression.quantize import OddLevels
+from disttrain.compression.vector_passes import fresh_zeros
 from disttrain.compression.zeros import TINY
 from disttrain.core import random
 from disttrain.core.parameters import Unit
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
+from disttrain.worlds.parts import Parts
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 from disttrain.worlds.world import World
 
@@ -45,6 +46,16 @@ class Proposal:
     """Zeros ``[c, 1, d]`` to which the mean may be written. It saves memory if the parameter is large."""
     hold_back: Callable[[Tensor], Tensor] | None = None
     """Turns ``x`` into a copy in which frozen entries are zero, so that their errors are not sent."""
+    fused: Recurrence | None = None
+    """With a rule here, ``x`` has the plain gradients. The compressor then applies the rule, and writes the local states."""
+
+    def encoded(self, compressor: Compressor, keys: Tensor | None, view: Callable[[Tensor], Tensor] = lambda x: x) -> Tensor:
+        """Returns the payloads of a ``view`` of the vectors, such as their parts."""
+        if self.fused is None:
+            return compressor.encode(view(self.to_send()), keys)
+        kinds = self.old.keys() & {"error", "estimate"}
+        old, new = ({kind: view(states[kind]) for kind in kinds} for states in (self.old, self.new))
+        return compressor.encode_with_feedback_(view(self.x), self.fused, old, new)
 
     def to_send(self) -> Tensor:
         """Returns the vectors to encode. They may be a copy, which is made only now, so that not all need memory at once."""
@@ -72,6 +83,10 @@ class Exchange:
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         raise NotImplementedError
 
+    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
+        """Whether the reducer takes a :attr:`Proposal.fused` rule for this parameter."""
+        return False
+
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterable[Exchanged]:
         """Averages the proposals. All workers must call it for the same parameters. ``weighing`` is sent with each message."""
         raise NotImplementedError
@@ -88,24 +103,29 @@ class Gather(Exchange):
     compressor: Compressor
 
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        return all_gather_wire_bytes(sum(self.compressor.payload_bytes(unit.numel) for unit in units), num_workers)
+        return all_gather_wire_bytes(sum(self.compressor.bytes_for(unit.shape) for unit in units), num_workers)
+
+    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
+        return self.compressor.for_shape(unit.shape).fuses_feedback
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
         """Decodes a payload when it is asked for, so that not all vectors need memory at once."""
-        payloads = [self.compressor.encode(each.to_send(), each.keys) for each in proposals]
+        payloads = [each.encoded(self.compressor.for_shape(each.unit.shape), each.keys) for each in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
-        codec = Encoded(self.compressor, [(len(each.x), each.unit.numel) for each in proposals], proposals[0].sum_dtype)
+        runs = [run_of(each.unit, self.compressor, len(each.x)) for each in proposals]
+        codec = Encoded(self.compressor, runs, proposals[0].sum_dtype)
         rows, is_mean, attendance = world.exchange_update(Message(message, codec, weighing))
         codec, shares = codec.of_the_mean if is_mean else codec, attendance.weights.shares
         weights = () if is_mean or shares is None else (shares,)  # a user's compressor may know nothing of them
         # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
         for each, own, received in zip(proposals, payloads, codec.split(rows), strict=True):
-            mean = each.x.new_zeros(len(each.x), 1, each.unit.numel, dtype=each.sum_dtype) if each.into is None else each.into
+            mean = fresh_zeros(each.x[:, :1], each.sum_dtype) if each.into is None else each.into
             if attendance.contributors:
-                codec.compressor.add_decoded_mean_(mean[:, 0], received, *weights)
-            yield Exchanged(mean, is_finite(received).all(), partial(self.compressor.add_decoded_, payload=own), attendance)
+                codec.compressor.for_shape(each.unit.shape).add_decoded_mean_(mean[:, 0], received, *weights)
+            add_own_ = partial(self.compressor.for_shape(each.unit.shape).add_decoded_, payload=own)
+            yield Exchanged(mean, is_finite(received).all(), add_own_, attendance)
 
 
 @dataclass(frozen=True)
@@ -126,51 +146,59 @@ class TwoPhase(Exchange):
         return (SERVER_ERROR,) if self.remembers else ()
 
     def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
-        return {kind: part_of(unit, num_workers) for kind in self.local}
+        return {kind: self.compressor.parts(unit.shape, num_workers).numel for kind in self.local}
 
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        sizes = [part_of(unit, num_workers) for unit in units]
-        part, mean = (sum(map(each.payload_bytes, sizes)) for each in (self.compressor, self.mean_compressor))
+        shapes = [self.compressor.parts(unit.shape, num_workers).shape for unit in units]
+        part, mean = (sum(map(each.bytes_for, shapes)) for each in (self.compressor, self.mean_compressor))
         return transpose_wire_bytes(num_workers * part, num_workers) + all_gather_wire_bytes(mean, num_workers)
+
+    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
+        parts = self.compressor.parts(unit.shape, num_workers)
+        return parts.are_views and self.compressor.for_shape(parts.shape).fuses_feedback
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Exchanged]:
         assert weighing.work is None, "vectors are scaled before two phases"
-        to_servers = [self._for_servers(each, world.size) for each in proposals]
-        parts = zip(proposals, taken_apart(world.transpose(as_message(to_servers)), to_servers), strict=True)
-        means = [self._as_server(each, part, world) for each, part in parts]
-        everybodys = taken_apart(world.gather(as_message(means))[0], means)
-        for each, own, received in zip(proposals, to_servers, everybodys, strict=True):  # [c, size, bytes]
-            mean = self.mean_compressor.decode(received, part_of(each.unit, world.size)).flatten(1)[:, None, : each.unit.numel]
-            yield Exchanged(mean.to(each.sum_dtype), is_finite(received).all(), partial(self._add_own_, own))
+        parts_of = partial(self.compressor.parts, count=world.size)
+        cut_up = [(each, parts_of(each.unit.shape)) for each in proposals]
+        to_servers = [self._for_servers(each, parts) for each, parts in cut_up]
+        served = taken_apart(world.transpose_parts(as_message(to_servers), EncodedParts(self.compressor, parts_of)), to_servers)
+        means = [self._as_server(*each, received, world) for each, received in zip(cut_up, served, strict=True)]
+        everybodys = taken_apart(world.gather_parts(as_message(means), EncodedParts(self.mean_compressor, parts_of))[0], means)
+        for (each, parts), own, received in zip(cut_up, to_servers, everybodys, strict=True):  # [c, size, bytes]
+            mean = parts.join(self.mean_compressor.for_shape(parts.shape).decode(received, parts.numel))[:, None]
+            yield Exchanged(mean.to(each.sum_dtype), is_finite(received).all(), partial(self._add_own_, parts, own))
 
-    def _for_servers(self, each: Proposal, size: int) -> Tensor:
-        parts = cut(each.to_send(), size, _filling(self.compressor))
-        return self.compressor.encode(parts, None if each.keys is None else random.bits(each.keys, size))
+    def _for_servers(self, each: Proposal, parts: Parts) -> Tensor:
+        keys = None if each.keys is None else random.bits(each.keys, parts.number)
+        return each.encoded(self.compressor.for_shape(parts.shape), keys, partial(parts.cut, filling=_filling(self.compressor)))
 
-    def _as_server(self, each: Proposal, received: Tensor, world: World) -> Tensor:
+    def _as_server(self, each: Proposal, parts: Parts, received: Tensor, world: World) -> Tensor:
         """Compresses the mean of the payloads that a server received, ``[c, L, size, bytes]`` to ``[c, L, bytes]``."""
-        part = part_of(each.unit, world.size)
+        part, of_mean = parts.numel, self.mean_compressor.for_shape(parts.shape)
         mean = each.x.new_zeros(*each.x.shape[:2], part, dtype=each.sum_dtype)
-        self.compressor.add_decoded_mean_(mean, received)
+        self.compressor.for_shape(parts.shape).add_decoded_mean_(mean, received)
+        if self.remembers and of_mean.fuses_feedback and mean.dtype == torch.float32:
+            old, new = ({"error": states[SERVER_ERROR]} for states in (each.old, each.new))
+            return of_mean.encode_with_feedback_(mean, Recurrence(1.0, 1.0), old, new)
         # An old error is held back where no worker has sent anything: odd levels would move that entry to and fro for ever.
         resting = mean == 0 if self.remembers and isinstance(self.compressor, OddLevels) else None
         if self.remembers:
             mean += each.old[SERVER_ERROR]
-        if each.unit.numel < world.size * part:  # entries after the end belong to nobody, whatever they decode to
+        if parts.padding and not parts.by_columns:  # entries after the end belong to nobody, whatever they decode to
             entries = torch.arange(part, device=mean.device)
             inside = world.positions.to(mean.device, non_blocking=True)[:, None] * part + entries < each.unit.numel
             mean.mul_(inside).add_(~inside, alpha=_filling(self.mean_compressor))
             resting = None if resting is None else resting & inside
         keys = None if each.keys is None else random.bits(each.keys, world.size + 1)[..., -1]
-        payload = self.mean_compressor.encode(mean if resting is None else mean.masked_fill(resting, 0), keys)
+        payload = of_mean.encode(mean if resting is None else mean.masked_fill(resting, 0), keys)
         if self.remembers:
             each.new[SERVER_ERROR].copy_(mean)
-            self.mean_compressor.add_decoded_(each.new[SERVER_ERROR], payload, -1.0)
+            of_mean.add_decoded_(each.new[SERVER_ERROR], payload, -1.0)
         return payload
 
-    def _add_own_(self, sent: Tensor, out: Tensor, scale: float) -> None:
-        decoded = self.compressor.decode(sent, -(-out.shape[-1] // sent.shape[-2])).flatten(-2)[..., : out.shape[-1]]
-        out.add_(decoded.to(out.dtype), alpha=scale)
+    def _add_own_(self, parts: Parts, sent: Tensor, out: Tensor, scale: float) -> None:
+        out.add_(parts.join(self.compressor.for_shape(parts.shape).decode(sent, parts.numel)).to(out.dtype), alpha=scale)
 
 
 def _filling(compressor: Compressor) -> float:
@@ -210,15 +238,3 @@ def taken_apart(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """The reverse of :func:`as_message`: views of ``message [..., total]``, each ``[c, ..., b]`` as in ``like``."""
     places = message.split([len(part) * part.shape[-1] for part in like], dim=-1)
     return [place.unflatten(-1, (len(part), -1)).movedim(-2, 0) for place, part in zip(places, like, strict=True)]
-
-
-def part_of(unit: Unit, num_workers: int) -> int:
-    """Returns the entries in the part of a parameter that one worker averages in two phases."""
-    return -(-unit.numel // num_workers)
-
-
-def cut(x: Tensor, num_parts: int, filling: float = 0.0) -> Tensor:
-    """Cuts vectors ``[..., d]`` into equal parts ``[..., num_parts, ⌈d / num_parts⌉]``, with ``filling`` after the end."""
-    missing = -x.shape[-1] % num_parts
-    padded = F.pad(x, (0, missing), value=filling) if missing else x  # without padding, pad() would copy
-    return padded.view(*x.shape[:-1], num_parts, -(-x.shape[-1] // num_parts))

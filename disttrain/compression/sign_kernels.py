@@ -1,15 +1,9 @@
 """C kernels that encode and decode long vectors of signs on a CPU. They are optional: torch gives the same bits, in more time.
 
-A process compiles `sign_kernels.c` when it first meets a long vector, with the system's C compiler, in less than a second. The
-library is not kept, because hosts with different processors may share a home folder.
-
-The kernels keep no state, so any thread may call them. Compiling happens in the first caller's thread, usually a lane's.
+A process compiles `sign_kernels.c` when it first meets a long vector. The kernels keep no state, so any thread may call them.
 """
 
 import ctypes
-import subprocess
-import sys
-import tempfile
 from collections.abc import Sequence
 from ctypes import c_int64, c_void_p
 from functools import cache
@@ -20,42 +14,24 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.compression.native import compiled_library
 from disttrain.compression.vector_passes import is_on_cpu, pieces
-from disttrain.core.log import logger
 
 LEAST_ENTRIES = 2**17
 """For shorter vectors, compiling does not pay."""
-SOURCE = Path(__file__).with_suffix(".c")
-COMPILER = ("cc", "-O3", "-march=native", "-ffp-contract=off", "-shared", "-fPIC")
-"""Contraction would round a product and a sum once, where torch rounds twice."""
-COMPILE_TIMEOUT_SECONDS = 60
 
 
 @cache
 def library() -> ctypes.CDLL | None:
     """Returns the compiled loops, or None if this host cannot make them."""
-    if sys.platform != "linux" or sys.byteorder != "little":  # on macOS, cc may open a window that offers to install it
-        return None
-    try:
-        with tempfile.TemporaryDirectory(prefix="disttrain-", ignore_cleanup_errors=True) as folder:
-            path = f"{folder}/sign_kernels.so"
-            subprocess.run([*COMPILER, SOURCE, "-o", path], check=True, capture_output=True, timeout=COMPILE_TIMEOUT_SECONDS)
-            loaded = ctypes.CDLL(path)
-    except (OSError, subprocess.SubprocessError) as error:
-        logger.info(f"signs take longer to code on this host, with the same result: {_advice_for(error)} ({error})")
-        return None
-    loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]
-    loaded.add_decoded.restype = None
-    loaded.split.argtypes = [c_void_p, c_int64, c_void_p, c_void_p]
+    loaded = compiled_library(
+        Path(__file__).with_suffix(".c"), "-O3", "signs take longer to code on this host, with the same result"
+    )
+    if loaded is not None:
+        loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]
+        loaded.add_decoded.restype = None
+        loaded.split.argtypes = [c_void_p, c_int64, c_void_p, c_void_p]
     return loaded
-
-
-def _advice_for(error: Exception) -> str:
-    if isinstance(error, subprocess.TimeoutExpired):
-        return "the compiler took too long, and the next start tries again"
-    if isinstance(error, subprocess.CalledProcessError) or getattr(error, "filename", None) == COMPILER[0]:
-        return "install gcc to make them faster"
-    return "to make them faster, set TMPDIR to a folder in which code may be written and run"
 
 
 def serve(x: Tensor, block: int) -> bool:

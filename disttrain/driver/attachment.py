@@ -28,7 +28,7 @@ from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS as WARM_UP_
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, buffer_policy
-from disttrain.strategies.roles import ToleratesLateRounds, rounds_of
+from disttrain.strategies.roles import HasArrangement, ToleratesLateRounds, delays_gradients, rounds_of
 from disttrain.worlds.gathering_world import sampled_places
 from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.same_start import logs_for_host, sync_initial_state
@@ -237,6 +237,7 @@ class Attachment(Stepping):
 
     def settle(self) -> None:
         """Brings the exchanges in flight into the strategy's state, before that is saved."""
+        self._take_back_the_trial_step()
         if self.ticks is not None:
             self.ticks.await_rounds_on_time()
         self.strategy.settle()
@@ -248,10 +249,16 @@ class Attachment(Stepping):
         return {
             **weights,
             **lineage,
+            **({"arrangement": self.strategy.arrangement} if isinstance(self.strategy, HasArrangement) else {}),
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
             "backlog": self.strategy.backlog_state() if isinstance(self.strategy, ToleratesLateRounds) else None,
         }
+
+    def rearrange(self, saved: dict[str, Any]) -> None:
+        """Gives the strategy's state the shapes that it had with the ``saved`` :meth:`own_state`. All workers must call it."""
+        if isinstance(self.strategy, HasArrangement) and not self.world.elastic:
+            self.strategy.rearrange(saved.get("arrangement", {}))
 
     def prepare_restore(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
@@ -269,6 +276,7 @@ class Attachment(Stepping):
             self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
+        self._expect_trial_steps()
         self.update_ddp_sync()
 
     def state_dict(self) -> dict[str, Any]:
@@ -288,6 +296,7 @@ class Attachment(Stepping):
         if state_dict["worker"] != self._worker():
             there, here = ("worker {} of {}".format(*each) for each in (state_dict["worker"], self._worker()))
             raise ValueError(f"the state is of {there}, this is {here}")
+        self.rearrange(state_dict.get("driver", {}))
         self.prepare_restore(state_dict.get("driver", {}))
         self.strategy.settle()
         live, saved = self.strategy.shared | self.strategy.local, dict(state_dict["strategy"])
@@ -349,19 +358,21 @@ def attach(
     narrow = sum(p.numel() for p in in_16_bits(vector.parameters.values()))
     strategy.context.weights_have_16_bits = 2 * narrow > vector.layout.numel
     strategy.context.parameters_abroad = {name: p for name, p in module.named_parameters() if p.device != vector.x.device}
+    sparse = any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
+    strategy.context.has_sparse_gradients = sparse
     strategy.begin(vector.x, vector.layout, world_for(strategy, world), seed)
+    needs_ddp = strategy.reduces_gradients and not delays_gradients(strategy)
     if ddp is not None:
         check_own_exchanges(ddp, strategy)
-    if ddp is not None and not strategy.reduces_gradients:
+    if ddp is not None and not needs_ddp:
         ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
-    sparse = any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
     if strategy.gradients is not None and sparse:
         raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
     is_our_ddp = ddp is None
-    if ddp is None and strategy.reduces_gradients and isinstance(world, TorchWorld) and not world.elastic:
+    if ddp is None and needs_ddp and isinstance(world, TorchWorld) and not world.elastic:
         ddp = in_ddp(module, strategy, world)
     attached = Attachment(module, strategy, vector, ddp, broadcast_buffers, is_our_ddp)
-    attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and strategy.reduces_gradients)
+    attached.scaling.begin(scaler, passes, exchanges_gradients=ddp is not None and needs_ddp)
     if uneven:
         attached.allow_uneven_ends()
     return attached

@@ -144,6 +144,7 @@ def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> Ite
     """Context that adds the bytes and the waiting of third-party collectives to ``traffic``, and calls ``before`` ahead of each.
 
     Calls from disttrain's own modules are left out, because a ``World`` (a strategy's process group) counts its own traffic.
+    So are FSDP's, which stay inside a worker.
     """
     with ExitStack() as stack:
         for module in (dist, distributed_c10d):  # the collectives for objects call the functions of distributed_c10d
@@ -167,7 +168,7 @@ def _count(
         return collective(*args, **kwargs)
     _inside.call = True
     try:
-        if caller.startswith("disttrain."):
+        if caller.startswith(("disttrain.", "torch.distributed.fsdp.")):
             return collective(*args, **kwargs)
         before()
         tensor, wire_bytes = formula(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""Averages gradients inside ``optimizer.step()``, where no DDP hook does so during backward: through a hub, or under FSDP.
+"""Averages gradients inside ``optimizer.step()``, where no DDP hook does so: through a hub, under FSDP, or a step late.
 
 Under FSDP, ``world.site`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
 """
@@ -18,6 +18,13 @@ OWN_GRADIENT = (
     "gradients are exchanged in optimizer.step(), so what the loop does before, such as clipping, sees this worker's own gradient"
 )
 """A note that the integrations log at the start of a run."""
+
+
+def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
+    """Returns the norm ``[1]`` of a ``vector [1, d]`` over all processes of a worker."""
+    part = strategy.world.part
+    [everything] = part.of(fragments_of(part.whole(strategy.layout), 1, 1))  # `length` is for fragments
+    return part.length(everything, vector.to(torch.promote_types(vector.dtype, torch.float32)))[0]
 
 
 class StepGradients:
@@ -46,10 +53,7 @@ class StepGradients:
         self._write(vector)
         if strategy.context.find_unused_parameters:
             self._drop_zeros()
-        part = strategy.world.part
-        # `length` is the norm of a fragment over all processes, so the model is taken as one fragment.
-        [everything] = part.of(fragments_of(part.whole(strategy.layout), 1, 1))
-        return part.length(everything, vector.to(torch.promote_types(vector.dtype, torch.float32)))[0, 0]
+        return norm_of_the_mean(strategy, vector)[0]
 
     def _reduce_(self, vector: Tensor) -> None:
         units = self._strategy.layout.units

@@ -38,13 +38,15 @@ from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
 from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
+from disttrain.driver.optimizers.trial_steps import TrialSteps
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_gradients import StepGradients
+from disttrain.federated.work import CLIPPING_EPSILON
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
-from disttrain.strategies.roles import ForwardOnly
+from disttrain.strategies.roles import ForwardOnly, delays_gradients
 from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.same_start import logs_for_host
@@ -85,6 +87,7 @@ class Stepping:
 
     Attributes:
         world: the world for the driver's own exchanges, which do not enter the model.
+        clip_norm: the norm to which the driver clips a step's gradients, after any exchange; None: it does not.
         gradient_norm: the norm of the last step's gradients, before clipping.
         seconds: the total time in the optimizer's step, without the time spent waiting for other workers.
         passes: the number of backward passes whose gradients a step averages.
@@ -114,13 +117,12 @@ class Stepping:
         self._ddp = ddp
         self._stalls = 0  # how many of the consecutive non-finite steps had no tick
         self._hook: GradientHook | None = None
-        self._gradients: StepGradients | None = None
-        if vector is not None and strategy.gradients is not None and self.world.elastic:
-            self._gradients = StepGradients(strategy, vector.parameters)
+        self._trials: TrialSteps | None = None
+        self._own_norm: Tensor | None = None  # of this worker's own gradients, where they are exchanged in the step
         self._weights = (
             None if vector is None else TrainedWeights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
         )
-        self._clip_norm: float | None = None
+        self.clip_norm: float | None = None
         self._drift: Drift | None = None
         self._statistics = RunningStatistics(module)
         self._ends, self._during_step = ExitStack(), ExitStack()  # closed on detaching, and after each optimizer step
@@ -129,13 +131,14 @@ class Stepping:
         self._buffers = (
             BufferWatch.of(module, ddp.parameters_to_ignore if ddp else ()) if broadcast_buffers else BufferWatch(dict)
         )
-        if ddp is not None and strategy.reduces_gradients:
+        if ddp is not None and strategy.reduces_gradients and not delays_gradients(strategy):
             assert vector is not None
             assert isinstance(strategy.world, TorchWorld)
             self._hook = GradientHook(strategy, vector.parameters, strategy.world, self.scaling.own_factor)
             ddp.register_comm_hook(None, self._hook.reduce)
-            if strategy.replicated and strategy.world.size > 1:
-                self._drift = Drift(strategy.world, vector.parameters.values())
+        are_averaged = self._hook is not None or delays_gradients(strategy)
+        if vector is not None and are_averaged and strategy.replicated and strategy.world.size > 1:
+            self._drift = Drift(strategy.world, vector.parameters.values())
         self._switches = None if ddp is None else DDPSwitches(ddp, strategy, self._hook, self._buffers, self._ends)
         if self._switches is not None:
             self._switches.may_repeat_passes = is_our_ddp
@@ -150,6 +153,13 @@ class Stepping:
         if self.world.elastic:
             return PiggybackedStatus(self.strategy, self.balancer, hub_of(self.world))
         return StatusExchange(self.strategy, self.balancer)
+
+    @property
+    def _gradients(self) -> StepGradients | None:
+        """Exchanges the gradients in the optimizer's step, where no DDP hook does: through a hub, or under a delay."""
+        strategy = self.strategy
+        is_in_step = strategy.gradients is not None and (self.world.elastic or delays_gradients(strategy))
+        return StepGradients(strategy, self._weights.vector.parameters) if is_in_step and self._weights is not None else None
 
     @property
     def averages_gradients_in_step(self) -> bool:
@@ -192,7 +202,7 @@ class Stepping:
         self._optimizer_reset = OptimizerReset([*members, *wrappers])
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
-        self._clip_norm = clip_norm
+        self.clip_norm = clip_norm
         self._num_first_groups = len(optimizer.param_groups)
         if self._weights is not None:
             self._weights.follow(optimizer, wrappers)
@@ -211,6 +221,22 @@ class Stepping:
             optimizer.register_hooks(self._ends)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
+        self._expect_trial_steps()
+
+    def _expect_trial_steps(self) -> None:
+        """Hooks into the module once means come a step late. ``auto`` may choose that during the run."""
+        if self._trials is None and delays_gradients(self.strategy):
+            self._trials = self._new_trial_steps()
+
+    def _new_trial_steps(self) -> TrialSteps:
+        weights = self._weights
+        assert weights is not None
+        return TrialSteps(self.module, self.strategy, lambda: weights.vector.parameters, self._ends)
+
+    def _take_back_the_trial_step(self) -> None:
+        """Gives the module the common weights, in case a forward pass has had no step."""
+        if self._trials is not None:
+            self._trials.take_back()
 
     @property
     def learning_rate(self) -> Any:
@@ -240,6 +266,7 @@ class Stepping:
 
     def reclaim(self, has_ended: bool = False) -> None:
         """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
+        self._take_back_the_trial_step()
         if self._weights is not None:
             self._weights.reclaim(has_ended)
 
@@ -290,6 +317,10 @@ class Stepping:
             self.scaling.forget_the_pass()
             passes = f"training.gradient_accumulation={self.passes}"
             raise PassesMissing(f"{passes}: put forward, backward and optimizer.step() into `with run.accumulate():`")
+        if self._trials is not None and delays_gradients(self.strategy):
+            if self._is_in_join():
+                raise UserError("join() cannot stand in for a worker under delay=1: set delay=0, or remove join()")
+            self._trials.before_step()
         self._prepare_step()
         return None if closure is None else ((optimizer,), kwargs | {"closure": lambda: loss})
 
@@ -327,7 +358,8 @@ class Stepping:
             if self._gradients is None:
                 self.gradient_norm = self._clip(parameters, self.norm(_dense(parameters)), overflow)
         if self._gradients is not None:
-            is_finite = not parameters or float(self.norm(_dense(parameters)) + overflow) < float("inf")
+            self._own_norm = self.norm(_dense(parameters)) if parameters else None
+            is_finite = self._own_norm is None or float(self._own_norm + overflow) < float("inf")
         else:
             is_finite = self.gradient_norm < float("inf")
         if self._switches is not None and self.gradient_norm > 0:  # otherwise there was no backward pass
@@ -387,6 +419,8 @@ class Stepping:
     def _after_step(self, *_: Any) -> None:
         """Runs as the optimizer's step post-hook. Raises a RuntimeError if this worker has diverged."""
         traffic = self.strategy.world.traffic
+        if self._trials is not None and delays_gradients(self.strategy):
+            self._trials.after_step(self.optimizer, self._own_clipping_factor())
         self.seconds += time.perf_counter() - traffic.exposed_seconds - self._start
         self._during_step.close()
         if self._proceeds:
@@ -400,6 +434,11 @@ class Stepping:
             reason = f"the gradients have not been finite for {skips} steps, up to step {self.counts.steps}"
             self.strategy.world.give_up(reason)
             raise RuntimeError(f"diverged: {reason}")
+
+    def _own_clipping_factor(self) -> Tensor | float:
+        if self.clip_norm is None or self._own_norm is None:
+            return 1.0
+        return (self.clip_norm / (self._own_norm + CLIPPING_EPSILON)).clamp(max=1.0)
 
     def awaits_recovery(self) -> bool:
         """Returns whether to go on despite non-finite gradients, because a guard will put this site back on the common model.
@@ -435,6 +474,7 @@ class Stepping:
         if self._is_in_join():  # a worker that has ended stands in for DDP's exchanges only
             self.balancer.measures = False
         self.status.after_optimizer_step(self.counts.steps)
+        self._expect_trial_steps()
         self.update_ddp_sync()
 
     def _open_step(self) -> bool:
@@ -447,8 +487,9 @@ class Stepping:
         if self._drift is not None and self._drift.is_due(self.counts.steps) and not self._is_in_join():
             assert self._weights is not None
             state = replicated_state(self.optimizer, self._weights.vector.parameters.values())
+            shared = () if delays_gradients(self.strategy) else self.strategy.shared.values()  # a job is changing them
             with self.live():
-                self._drift.check(self.counts.steps, self.strategy.x, [*state, *self.strategy.shared.values()])
+                self._drift.check(self.counts.steps, self.strategy.x, [*state, *shared])
 
     def _is_in_join(self) -> bool:
         """Whether DDP's ``join()`` is in use, or has been. Workers then count different steps."""
@@ -533,8 +574,8 @@ class Stepping:
         return overflow
 
     def _clip(self, parameters: list[Tensor], norm: Tensor, overflow: Tensor | float = 0.0) -> float:
-        if self._clip_norm is not None:
-            nn.utils.clip_grads_with_norm_(parameters, self._clip_norm, norm)
+        if self.clip_norm is not None:
+            nn.utils.clip_grads_with_norm_(parameters, self.clip_norm, norm)
         return float(norm + overflow)
 
 

@@ -14,11 +14,13 @@ from disttrain.cli.planning.trial import Trial
 from disttrain.compression import EF21, Compressor
 from disttrain.compression.reducers import averaged
 from disttrain.compression.sparse import VALUES, Sparsifier
+from disttrain.core.parameters import Unit
 from disttrain.legacy.old_optimizers import NO_DECAY as NO_DECAY, Decay as Decay
 from disttrain.legacy.variants import variant
 from disttrain.optim import WSDConfig
 from disttrain.recording.report import reading
 from disttrain.worlds.messages import PLAIN, Header
+from disttrain.worlds.parts import Parts
 from disttrain.worlds.world import World
 
 INSTEAD = {
@@ -29,9 +31,14 @@ INSTEAD = {
     "WSDCConfig": "write WSDConfig(constant_ratio=0.1, minimum_lr_ratio=0.1)",
     "Weighing EQUAL": "write Header(work=work), from disttrain.worlds.messages",
     "all_reduced": "call world.mean() with the parts in one tensor",
+    "part_of": "write Parts.flat(unit.numel, num_workers).numel, from disttrain.worlds.parts",
     "memory_bytes": "read the memory that `disttrain plan` prints",
     "RunRecord": "write `from disttrain.recording.report.reading import RunRecord`, which has no path",
 }
+
+
+def part_of(unit: Unit, num_workers: int) -> int:
+    return Parts.flat(unit.numel, num_workers).numel
 
 
 def memory_bytes(trial: Trial) -> int:

@@ -112,6 +112,10 @@ class MatrixOptimizer(Optimizer):
         """
         raise NotImplementedError
 
+    def trial_direction(self, g: Callable[[], Tensor], state: State, step: int, group: Group) -> Tensor | None:
+        """Returns about :meth:`direction` for the gradients ``g()``, and changes no state; None: the last one is as good."""
+        return None
+
     def scale(self, m: int, n: int, group: Group) -> float:
         """Returns the factor by which the direction is multiplied, besides the learning rate, before it is subtracted."""
         return 1.0
@@ -336,6 +340,22 @@ class MatrixOptimizer(Optimizer):
         part.add_(direction.reshape(part.shape), alpha=-lr * self.scale(*block.matrices[1:], group))
         if self.decay_follows:
             part.mul_(decay)
+
+    def trial_steps(self, group: Group, parameter: Tensor, gradient: Callable[[], Tensor]) -> Iterator[tuple[slice, Tensor]]:
+        """Yields rows of a parameter, and their change by :meth:`trial_direction`. Matrices that have an owner get none."""
+        if group["algorithm"] == ADAMW or self.sharding is not None or self._sharded:
+            return
+        name = next(name for name, each in named(group) if each is parameter)
+        for block in blocks(group | {"params": [parameter], "param_names": [name]}):
+            held, rows = self.state[parameter], slice(block.start, block.stop)
+            entries = {entry: held[entry + block.suffix] for entry in self.state_shapes(block.shape, group)}
+            state = {entry: value.reshape(-1, *value.shape[-2:]) for entry, value in entries.items()}
+
+            def g(block: MatrixBlock = block, rows: slice = rows) -> Tensor:
+                return gradient()[rows].reshape(block.matrices).to(state_dtype(parameter))
+
+            if (direction := self.trial_direction(g, state, int(held[f"step{block.suffix}"]) + 1, group)) is not None:
+                yield rows, direction.reshape(block.part.shape) * (-float(group["lr"]) * self.scale(*block.matrices[1:], group))
 
     # --- dividing the work among workers -----------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ No product is in TF32: where a rotated gradient is about zero, Adam's quotient w
 """
 
 import math
+from collections.abc import Callable
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -84,14 +85,8 @@ class SOAP(MatrixOptimizer):
 
     def direction(self, g: Tensor, state: State, step: int, group: dict[str, Any]) -> Tensor | None:
         """Returns Adam's quotient, rotated back and corrected for bias; None for the first gradient."""
-        (beta1, beta2), updates = group["betas"], step - 1  # the first gradient only makes the bases
-        moved = None
-        if updates:
-            rotated = into(g, _bases(state))
-            state["momentum"] = torch.lerp(state["momentum"], rotated, 1 - beta1)
-            state["second"] = torch.lerp(state["second"], rotated.square(), 1 - beta2)
-            quotient = out_of(state["momentum"] / (state["second"].sqrt() + group["eps"]), _bases(state))
-            moved = quotient * (math.sqrt(1 - beta2**updates) / (1 - beta1**updates))
+        beta2, updates = group["betas"][1], step - 1  # the first gradient only makes the bases
+        moved = _adam_in_the_bases(g, state, updates, group) if updates else None
         for side, rows in (("left", g), ("right", g.mT)):
             if side in state:
                 state[side] = torch.lerp(state[side], product(rows, rows.mT), 1 - beta2)
@@ -101,9 +96,21 @@ class SOAP(MatrixOptimizer):
             refresh_bases_(state)
         return moved
 
+    def trial_direction(self, g: Callable[[], Tensor], state: State, step: int, group: dict[str, Any]) -> Tensor | None:
+        return _adam_in_the_bases(g(), dict(state), step - 1, group) if step > 1 else None
+
     def cost(self, count: int, m: int, n: int, group: dict[str, Any]) -> float:
         """Counts six cubic products, and a QR decomposition every ``frequency`` updates."""
         return float(count * (m + n) * (3 * m * n + 4 * (m * m + n * n) / group["frequency"]))
+
+
+def _adam_in_the_bases(g: Tensor, state: State, updates: int, group: dict[str, Any]) -> Tensor:
+    """Replaces the moments in ``state`` by new tensors, and returns the direction."""
+    (beta1, beta2), rotated = group["betas"], into(g, _bases(state))
+    state["momentum"] = torch.lerp(state["momentum"], rotated, 1 - beta1)
+    state["second"] = torch.lerp(state["second"], rotated.square(), 1 - beta2)
+    quotient = out_of(state["momentum"] / (state["second"].sqrt() + group["eps"]), _bases(state))
+    return quotient * (math.sqrt(1 - beta2**updates) / (1 - beta1**updates))
 
 
 def refresh_bases_(state: State) -> None:

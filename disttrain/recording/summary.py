@@ -165,13 +165,19 @@ def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
 
 def _network_lines(summary: dict[str, Any]) -> list[str]:
     wire, ddp, exposed = summary["wire_bytes"], summary["ddp_wire_bytes"], summary["exposed_seconds"]
-    saved = f", {1 - wire / ddp:.1%} less than torch DDP's {readable_bytes(ddp)}" if ddp > wire else ""
-    lines = [f"sent per worker  {readable_bytes(wire)}{saved}"]
+    between = summary.get("host_bytes")
+    lines = [f"sent per worker  {readable_bytes(wire)}{_saved(wire, ddp) * (between is None)}"]
+    if between is not None:  # DDP's ring leaves each host once, with the bytes of one worker
+        lines.append(f"between hosts    {readable_bytes(between)} from this host{_saved(between, ddp)}")
     if exposed is not None and summary["seconds"] and (wire or summary.get("workers") != 1):
         lines.append(f"waiting          {_waits(summary)}")
     if late := summary.get("late_steps"):
         lines.append(f"late rounds      the run went on for {late:,} step{'s' * (late > 1)} meanwhile")
     return lines + speed_lines(summary)
+
+
+def _saved(sent: int, ddp: int) -> str:
+    return f", {1 - sent / ddp:.1%} less than torch DDP's {readable_bytes(ddp)}" if ddp > sent else ""
 
 
 def _waits(summary: dict[str, Any]) -> str:

@@ -1,7 +1,8 @@
 """Strategies are the communication algorithms: they decide what workers exchange, and when.
 
 Begin with `base.py`, which has the interface and says which thread calls what. `every_step.py` then averages gradients as DDP
-does. `local_updates/` exchanges deltas after many local steps, as DiLoCo does. `thin_link/` adds one-bit compression and overlap
+does, and `compressed.py` in few bits, once for each host (`in_groups.py`) and perhaps a step late (`delayed.py`).
+`local_updates/` exchanges deltas after many local steps, as DiLoCo does. `thin_link/` adds one-bit compression and overlap
 to local updates, and `auto/` chooses its settings from measurements. `gossip/` averages with a few peers, which `topology/`
 names.
 
@@ -10,7 +11,8 @@ A strategy is registered when its module is imported, so every strategy needs an
 
 from disttrain.strategies.auto.strategy import AutoConfig
 from disttrain.strategies.base import LocalConfig, Strategy, StrategyConfig, strategies
-from disttrain.strategies.every_step import CompressedConfig, DDPCastConfig, DDPConfig
+from disttrain.strategies.compressed import CompressedConfig, EControlConfig, EF21Config
+from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.gossip.a2cid2 import A2CiD2Config
 from disttrain.strategies.gossip.choco import ChocoConfig
 from disttrain.strategies.gossip.dpsgd import DPSGDConfig
@@ -34,6 +36,8 @@ __all__ = [
     "DDPConfig",
     "DPSGDConfig",
     "DiLoCoConfig",
+    "EControlConfig",
+    "EF21Config",
     "GradientTrackingConfig",
     "LocalConfig",
     "LocalSGDConfig",

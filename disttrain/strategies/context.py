@@ -30,6 +30,8 @@ class RunContext:
     """The parameters that are no views of the vector, by name: sharded ones, or those on another device, as on a Mac."""
     may_average_gradients = True
     """Whether the loop lets torch average gradients, for a strategy that has the choice."""
+    has_sparse_gradients = False
+    """Whether some gradients are sparse, which only torch's own all-reduce averages."""
     may_be_late = False
     """Whether the driver can put off ``after_step`` while a round is late."""
     gradient_weights: Tensor | None = None

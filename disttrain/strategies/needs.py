@@ -51,8 +51,9 @@ def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
             raise ValueError(f"{setting} needs {capability.value}{reason}, and {offer.lacks[capability]}: {cure}")
 
 
-def needs_of_compression(config: CompressedMeanConfig) -> Iterator[Need]:
-    for capability in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
+def needs_of_compression(config: CompressedMeanConfig, relays_parts: bool = False) -> Iterator[Need]:
+    """With ``relays_parts``, the strategy can take two phases in a sharded worker."""
+    for capability in (Capability.FIXED_MEMBERS, *[Capability.WHOLE_MODEL] * (not relays_parts)):
         if config.reducer == "two_phase":
             yield Need(capability, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
     if isinstance(config.compressor, PowerSGD):

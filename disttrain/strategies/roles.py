@@ -4,11 +4,12 @@ The driver calls all methods here from the training loop's thread.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
+from disttrain.core.parameters import Unit
 from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.world import InFlight, Lane
@@ -153,11 +154,12 @@ class ForwardOnly(ABC):
 class Blocks(NamedTuple):
     """The layout of a state tensor: its columns are the entries of these ``fragments``, one fragment after another.
 
-    A packed state has no alignment gaps between parameters.
+    A packed state has no alignment gaps between parameters, and ``size_of`` returns a parameter's entries in it.
     """
 
     fragments: tuple[int, ...]
     is_packed: bool = False
+    size_of: Callable[[Unit], int] = lambda unit: unit.numel
 
 
 class HasBlocks(ABC):
@@ -167,3 +169,45 @@ class HasBlocks(ABC):
     @abstractmethod
     def blocks(self) -> dict[str, Blocks]:
         """The entries of ``shared`` and ``local`` that grow with the model."""
+
+
+class HasArrangement(ABC):
+    """Lets a resumed run keep what the strategy has chosen by itself, and what the shapes of its state depend on."""
+
+    @property
+    @abstractmethod
+    def arrangement(self) -> dict[str, int]:
+        """The choices, such as the size of the groups. They are equal on all workers, and saved with the driver's state."""
+
+    @abstractmethod
+    def rearrange(self, saved: Mapping[str, int]) -> None:
+        """Runs on all workers before ``shared`` and ``local`` are restored. ``saved`` is empty for earlier releases."""
+
+
+class LateGradients(NamedTuple):
+    """The vectors ``[L, d]`` from which the driver makes trial steps: see `delayed.py`."""
+
+    own: Tensor
+    """The workers' own gradients of the last step. They are lent to an exchange."""
+    trial: Tensor
+    """The change of the weights at which the next gradients are taken. The driver writes it."""
+
+
+class MayDelayGradients:
+    """May apply each mean of gradients a step late."""
+
+    late_gradients: LateGradients | None = None
+    """Is set while ``reduce`` returns the previous step's mean. The driver then calls it in the optimizer's step."""
+
+
+def late_gradients_of(strategy: Strategy) -> LateGradients | None:
+    return strategy.late_gradients if isinstance(strategy, MayDelayGradients) else None
+
+
+def delays_gradients(strategy: Strategy) -> bool:
+    return late_gradients_of(strategy) is not None
+
+
+def syncs_in_backward(strategy: Strategy) -> bool:
+    """Returns whether DDP is to hand the next backward's gradients to the strategy."""
+    return strategy.gradients_due and not delays_gradients(strategy)

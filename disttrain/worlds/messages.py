@@ -95,11 +95,11 @@ class Packed(Codec):
     size_of: Callable[[int], int] = int
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(layout.units, self.size_of)
+        return packed(layout.units, lambda unit: self.size_of(unit.numel))
 
 
-def packed(units: Sequence[Unit], size_of: Callable[[int], int]) -> tuple[dict[str, slice], int]:
-    sizes = [size_of(unit.numel) for unit in units]
+def packed(units: Sequence[Unit], size_of: Callable[[Unit], int]) -> tuple[dict[str, slice], int]:
+    sizes = [size_of(unit) for unit in units]
     places = zip(units, sizes, accumulate(sizes), strict=True)
     return {unit.name: slice(stop - size, stop) for unit, size, stop in places}, sum(sizes)
 

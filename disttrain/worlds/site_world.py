@@ -209,6 +209,12 @@ class SiteLane(WorldWrapper, Lane):
     def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
         return self._with_peers(lambda world, whole: world.exchange_with(whole, peers), x, codec)
 
+    def transpose_parts(self, x: Tensor, codec: Codec) -> Tensor:
+        return self._with_peers(lambda world, whole: world.transpose(whole[None]), x[0], codec)
+
+    def gather_parts(self, x: Tensor, codec: Codec) -> Tensor:
+        return self._with_peers(lambda world, whole: world.gather(whole), x, codec)
+
     def _with_peers(self, exchange: Callable[[World, Tensor], Tensor], x: Tensor, codec: Codec) -> Tensor:
         def as_a_result(world: World, whole: Tensor) -> Result:
             return Result(exchange(world, whole)[0], False, world.everybody(Weights(world.size)))
@@ -235,8 +241,8 @@ class SiteLane(WorldWrapper, Lane):
 
 
 def _joined(codec: Codec, parts: Sequence[Tensor], layouts: Sequence[Layout], layout: Layout) -> Tensor:
-    """Joins the processes' rows ``parts``, which have ``layouts``, into one row with the whole ``layout``."""
-    whole = parts[0].new_zeros(1, codec.places(layout)[1])
+    """Joins the processes' rows ``parts``, which have ``layouts``, into rows with the whole ``layout``."""
+    whole = parts[0].new_zeros(len(parts[0]), codec.places(layout)[1])
     for part, its_layout in zip(parts, layouts, strict=True):
         _copy(codec, part, its_layout, whole, layout)
     return whole

@@ -7,7 +7,7 @@ lane has its own group. On one lane the order is that of submission, because it 
 import queue
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
+from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
@@ -80,7 +81,8 @@ class TorchWorld(World):
             return done
         self._check_order("mean", x)
         num_bytes = x.numel() * x.element_size()  # x may be sparse, which has no nbytes
-        self.traffic.add(num_bytes, all_reduce_wire_bytes(num_bytes, self.size))
+        wire_bytes = all_reduce_wire_bytes(num_bytes, self.size)
+        self.traffic.add(num_bytes, wire_bytes, self.hosts.in_a_ring(wire_bytes))
         return self._start_mean_(x)
 
     def _start_mean_(self, x: Tensor) -> torch.futures.Future[Tensor]:
@@ -109,7 +111,14 @@ class TorchWorld(World):
             return AbsentLane(len(ranks_inside))
         everybody = dist.get_process_group_ranks(self.group)
         members = [everybody[rank] for rank in ranks_inside]
-        return TorchLane(self, name, new_group(members, self.timeout, self.device if in_step and self.has_nccl else CPU))
+        lane = TorchLane(self, name, new_group(members, self.timeout, self.device if in_step and self.has_nccl else CPU))
+        lane.hosts = self.hosts.among(ranks_inside)
+        return lane
+
+    def note_hosts(self, names: Sequence[Hashable]) -> None:
+        """Learns each worker's host, for the lanes that are created from now on too."""
+        self.hosts = Hosts.of(names, self.rank)
+        self.traffic.spans_hosts = self.hosts.are_several
 
     def _group(self, x: Tensor) -> ProcessGroup | None:
         return self.group if x.is_cuda else self._for_cpu

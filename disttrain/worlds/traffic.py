@@ -42,12 +42,21 @@ class Traffic:
     _waits: dict[object, float] = field(default_factory=dict, compare=False, repr=False)
     causes: dict[str, float] = field(default_factory=dict, compare=False, repr=False)
     """The parts of ``exposed_seconds`` whose cause is not the network."""
+    host_bytes: int = 0
+    """Bytes that all workers of this host together have sent to other hosts."""
+    spans_hosts: bool = field(default=False, compare=False, repr=False)
 
-    def add(self, payload_bytes: int, wire_bytes: int) -> None:
+    def add(self, payload_bytes: int, wire_bytes: int, host_bytes: int | None = None) -> None:
+        """Counts a collective. Without ``host_bytes`` it counts as a ring of all workers, which leaves each host once."""
         with _COUNTERS_LOCK:
+            self.host_bytes += wire_bytes * self.spans_hosts if host_bytes is None else host_bytes
             self.payload_bytes += payload_bytes
             self.wire_bytes += wire_bytes
             self.collectives += 1
+
+    def add_between_hosts(self, host_bytes: float) -> None:
+        with _COUNTERS_LOCK:
+            self.host_bytes += round(host_bytes)
 
     def expose(self, seconds: float, what: str = "waiting") -> None:
         """Counts ``seconds`` of waiting that end now."""

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.lane_rules import check_lent, checked_copy, tensors_in
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Header, Message, Result, Update
 from disttrain.worlds.model_part import ModelPart
@@ -209,6 +210,8 @@ class World(ABC):
     lacks_founders: bool = False
     """Whether one of the workers that began the run was missing at the last step's end."""
     device: torch.device = CPU
+    hosts: Hosts = Hosts()
+    """The workers' hosts, if they are fixed and known."""
     site: SiteGroup = SiteGroup()
     """The processes of this worker."""
     part: ModelPart = ModelPart()
@@ -336,6 +339,14 @@ class World(ABC):
         """
         return self._call("transpose", x, transpose_wire_bytes(row_bytes(x), self.size), self._transpose)
 
+    def transpose_parts(self, x: Tensor, codec: Codec) -> Tensor:
+        """Like :meth:`transpose`, for rows that hold parameters. A sharded worker joins its processes' rows by the ``codec``."""
+        return self.transpose(x)
+
+    def gather_parts(self, x: Tensor, codec: Codec) -> Tensor:
+        """Like :meth:`gather`, for rows that hold parameters: see :meth:`transpose_parts`."""
+        return self.gather(x)
+
     def broadcast(self, x: Tensor) -> Tensor:
         """Returns worker 0's row.
 
@@ -354,6 +365,9 @@ class World(ABC):
         round.check(self.size)
         senders, receivers = round.senders[self.positions], round.receivers(self.rank)
         name = f"exchange {hash(tuple(round.senders.flatten().tolist()))}" if self.debug else "exchange"
+        if self.hosts.are_several:
+            messages = {(sender, worker) for worker, row in enumerate(round.senders.tolist()) for sender in row}
+            self.traffic.add_between_hosts(row_bytes(x) * self.hosts.leaving(messages))
         return self._call(name, x, row_bytes(x) * len(receivers), lambda x: self._exchange(x, senders, receivers))
 
     def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
@@ -363,6 +377,8 @@ class World(ABC):
         A sharded worker joins its processes' rows by the ``codec``.
         """
         receivers = sorted(set(peers[self.positions == self.rank].flatten().tolist()) - {self.rank})
+        own = self.hosts.leaving((self.rank, receiver) for receiver in receivers)
+        self.traffic.add_between_hosts(row_bytes(x) * own * self.hosts.workers_here)  # as if its neighbours sent alike
 
         def swap(x: Tensor) -> Tensor:
             if self.debug:
@@ -405,8 +421,20 @@ class World(ABC):
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
         """Returns ``primitive(x)``, and counts the call unless ``wire_bytes`` is None."""
         if wire_bytes is not None:
-            self.traffic.add(row_bytes(x), wire_bytes)
+            self.traffic.add(row_bytes(x), wire_bytes, self._host_bytes(name, x, wire_bytes))
         return primitive(x)
+
+    def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:
+        """Returns what leaves this host in a primitive. Exchanges with some peers count that themselves."""
+        if name == "broadcast":
+            return self.hosts.down_a_tree(row_bytes(x))
+        if name == "mean" or (name == "gather" and x.is_cuda and self.has_nccl):
+            return self.hosts.in_a_ring(wire_bytes)
+        return self.hosts.to_all(wire_bytes) if name in ("gather", "transpose") else 0
+
+    @property
+    def has_nccl(self) -> bool:
+        return False
 
     @abstractmethod
     def _mean(self, x: Tensor) -> Tensor: ...

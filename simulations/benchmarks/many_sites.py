@@ -30,7 +30,7 @@ import torch
 
 import disttrain
 from disttrain.compression import ScaledSign
-from disttrain.compression.coordinator_mean import codec_spec_for
+from disttrain.compression.coordinator_mean import VectorRun, codec_spec_for
 from disttrain.core.log import logger
 from disttrain.core.parameters import sha256_of
 from disttrain.hub.protocol.guards import Guard
@@ -110,7 +110,7 @@ def real(line: str, sites: int, _: list[psutil.Process]) -> dict[str, str]:
 
 def scripted_site(line: str, spec: RunSpec, number: int, payload: bytes, barrier: Any, results: Any) -> None:
     os.nice(19)  # as if the servers had their own host; otherwise the hub gets a 128th of the processors
-    recipe, guard = codec_spec_for(ScaledSign(), [ENTRIES], torch.float32), Guard(0, 100.0, lambda _: 1.0)
+    recipe, guard = codec_spec_for(ScaledSign(), [VectorRun(1, ENTRIES)], torch.float32), Guard(0, 100.0, lambda _: 1.0)
     progress = Progress(steps=PERIOD, span=PERIOD, tokens=65536, loss=2.345678, fragment=0, lag=1, anchor=(1.234567, 7.654321))
     log = Log(RunState.open(open_store(JoinLine.parse(line)), proposal=spec), number)
     log.connection.wait_for(lambda: log.run_state.coordinator is not None, log.connection.timeouts.poll)

@@ -8,17 +8,27 @@ from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from disttrain.core.random import seed_model
-from disttrain.strategies import StrategyConfig
+from disttrain.optim import OptimizerConfig
+from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.tasks.data import make_order
 from disttrain.training.config import RunConfig
+from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.training.simulation.replicas import Replicas, measure
 from disttrain.worlds import StackedWorld, World
 
 MakesWorld = Callable[[int], World]
+
+
+def optimizer_of_all(config: OptimizerConfig, modules: Sequence[nn.Module]) -> Optimizer:
+    """Builds one optimizer for copies of a model. It is told their output layers, because it would find only the last."""
+    heads = [name for group in config.groups(modules[0]) if group["role"] == "head" for name, _ in group["params"]]
+    roles = {f"{row}.{name}": "head" for row in range(len(modules)) for name in heads}
+    return config.model_copy(update={"roles": config.roles | roles}).build(nn.ModuleList(modules))
 
 
 class SideBySide:
@@ -35,7 +45,7 @@ class SideBySide:
         self.objective = config.objective.begin(module)
         rows = workers * len(strategies)
         self.replicas = Replicas(module, rows)
-        self._optimizer = config.optimizer.build(nn.ModuleList(map(self.replicas.module, range(rows))))
+        self._optimizer = optimizer_of_all(config.optimizer, [self.replicas.module(row) for row in range(rows)])
         self._peaks = [group["lr"] for group in self._optimizer.param_groups]
         self._gradients = WorkerGradients(self.replicas, self.objective, training.seed, rows, lambda: training.autocast("cpu"))
         self._order = make_order(config.partition, self.corpus.train, workers, training.seed)
@@ -86,6 +96,21 @@ class SideBySide:
     @torch.no_grad()
     def finish(self) -> list[Tensor]:
         return [strategy.finish().clone() for strategy in self.running]
+
+
+class OneExchange(SideBySide):
+    """The workers of the config's strategy, stepped as `disttrain simulate` does. Gradients that are compressed need this."""
+
+    def __init__(self, config: RunConfig, workers: int) -> None:
+        super().__init__(config, [LocalConfig()], workers)
+        self.running, training = [config.build_strategy()], config.training
+        recipe = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
+        self._engine = Engine(self.replicas, self.running[0], StackedWorld(workers), *recipe)
+
+    def step(self, step: int) -> None:
+        with self._engine.trying():
+            self._gradients(*self._batch(step))
+        self._engine.step(self.replicas.g)
 
 
 def validation_losses(

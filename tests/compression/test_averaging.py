@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK, coordinator_mean
-from disttrain.compression.coordinator_mean import PayloadAverager, codec_spec_for, compressor_of_mean
+from disttrain.compression.coordinator_mean import PayloadAverager, VectorRun, codec_spec_for, compressor_of_mean
 from disttrain.hub.protocol.messages import CodecSpec
 from disttrain.worlds.weighing import Weights
 
@@ -31,7 +31,9 @@ def decoded(compressor, payload):
 
 
 def averager_for(compressor, has_work=False):
-    recipe = codec_spec_for(compressor, SIZES, torch.float32).model_copy(update={"has_work": has_work})
+    recipe = codec_spec_for(compressor, [VectorRun(1, size) for size in SIZES], torch.float32).model_copy(
+        update={"has_work": has_work}
+    )
     return PayloadAverager(CodecSpec.decode(recipe.encode())), recipe
 
 
@@ -90,7 +92,7 @@ def test_a_mean_has_four_bits_or_as_many_as_the_payloads_and_a_users_compressor_
         pass
 
     assert [compressor_of_mean(each).name for each in COMPRESSORS] == ["low_bit", "low_bit", "int8", "int8", "low_bit", "cast"]
-    assert codec_spec_for(Own(), SIZES, torch.float32) is None
+    assert codec_spec_for(Own(), [VectorRun(1, 8)], torch.float32) is None
 
 
 @given(st.randoms(use_true_random=False))

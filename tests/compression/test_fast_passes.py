@@ -9,7 +9,7 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression import LowBit, ScaledSign, quantize, sign_kernels, vector_passes, zeros
+from disttrain.compression import LowBit, ScaledSign, native, quantize, sign_kernels, vector_passes, zeros
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-40, -1e-40, 1e-7, torch.inf, -torch.inf, torch.nan]
 
@@ -85,7 +85,7 @@ def test_long_vectors_of_signs_take_the_compiled_loops(monkeypatch):
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux compiles")
 @pytest.mark.parametrize("compiler", ["/nowhere/cc", "false"])
 def test_without_a_working_compiler_torch_does_it_and_the_user_is_told(monkeypatch, caplog, compiler):
-    monkeypatch.setattr(sign_kernels, "COMPILER", (compiler,))
+    monkeypatch.setattr(native, "COMPILER", (compiler,))
     monkeypatch.setattr(sign_kernels, "library", cache(sign_kernels.library.__wrapped__))
     x = torch.tensor([2.0, -2.0]).repeat(sign_kernels.LEAST_ENTRIES)
     ScaledSign().add_decoded_(x, ScaledSign().encode(x), -1.0)
@@ -98,7 +98,7 @@ def test_a_folder_that_forbids_running_code_is_not_blamed_on_the_compiler(monkey
     def refuse(path):
         raise OSError(f"{path}: failed to map segment from shared object")  # as dlopen says on a mount with noexec
 
-    monkeypatch.setattr(sign_kernels, "COMPILER", ("true",))
+    monkeypatch.setattr(native, "COMPILER", ("true",))
     monkeypatch.setattr(sign_kernels.ctypes, "CDLL", refuse)
     assert sign_kernels.library.__wrapped__() is None
     assert "set TMPDIR" in caplog.text

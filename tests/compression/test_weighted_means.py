@@ -11,8 +11,8 @@ from disttrain.compression.compressed_mean import CompressedMean, CompressedMean
 from disttrain.core.parameters import Layout, Unit
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import OneByteConfig
-from disttrain.strategies.groups import Groups
 from disttrain.worlds import ElasticWorld, StackedWorld
+from disttrain.worlds.groups import Groups
 from disttrain.worlds.messages import Floats, Header, Message
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 

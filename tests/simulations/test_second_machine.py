@@ -7,14 +7,17 @@ from itertools import product
 from statistics import fmean
 
 import pytest
+from torch import nn
 
 from disttrain.core.quantities import PAYLOAD_SHARE
+from disttrain.optim import MuonConfig
 from disttrain.strategies.auto import speedup
 from simulations.benchmarks.second_machine import methods, picture, speeds, tables, tasks
 from simulations.benchmarks.second_machine.__main__ import main
 from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
 from simulations.benchmarks.second_machine.training import Outcome, train
 from simulations.shared.learning_rates import TUNING_SEED
+from simulations.shared.side_by_side import optimizer_of_all
 
 CASE = tasks.Case("scratch", "adamw", 8e-3)
 
@@ -68,6 +71,12 @@ def test_every_rival_learns_within_its_link(tiny, rival):
     for outcome in map(train, rival(CASE, methods.WIDE)):
         assert 0 < outcome.bits < PAYLOAD_SHARE
         assert outcome.loss < math.log(256) - 0.1
+
+
+def test_one_optimizer_for_several_copies_knows_each_output_layer():
+    copies = [nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16)) for _ in range(2)]
+    (heads,) = [group["params"] for group in optimizer_of_all(MuonConfig(), copies).param_groups if group["role"] == "head"]
+    assert list(map(id, heads)) == [id(each[2].weight) for each in copies]
 
 
 def test_a_wider_model_takes_the_winner_of_half_its_width_at_half_the_rate(tmp_path):

@@ -28,7 +28,7 @@ def with_lanes(version):
         lanes = world.lane("deltas", [0]), world.lane("steps", [1], in_step=True), world.lane("gradients", in_step=True)
         assert dist.group.WORLD.bound_device_id == CUDA
         first_messages = [each.ranks for each in gpu.messages]  # nccl waits for ever for a member that has nothing to send
-        return [getattr(lane, "has_nccl", None) for lane in lanes], first_messages, set(gpu.connected)
+        return [lane.has_nccl if len(lane.rows) else None for lane in lanes], first_messages, set(gpu.connected)
 
 
 @pytest.mark.parametrize("version", VERSIONS)

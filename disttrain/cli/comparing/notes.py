@@ -87,10 +87,12 @@ def _details(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[
     for row in rows:
         yield from (("warning", f"{listed([row])}: {warning}") for warning in row.warnings)
         if "period" in row.metrics and "delay" in row.metrics:
-            choice = f"rounds of {row.metrics['period']:g} steps" if row.metrics["delay"] else "gradients in every step"
-            caveat = ". If a real run finds a fast link and takes ddp, lower its rate to that of ddp"
-            needs_caveat = row is results.winner and row.metrics["delay"] and (row.rate or 0.0) > (results[DDP].rate or math.inf)
-            yield "choice", f"on this link, {listed([row])} takes {choice}" + caveat * bool(needs_caveat)
+            has_rounds = row.metrics["period"] > 1
+            gradients = "gradients in every step" + ", applied a step later" * bool(row.metrics["delay"])
+            choice = f"rounds of {row.metrics['period']:g} steps" if has_rounds else gradients
+            caveat = ". If a real run finds a faster link and takes gradients, lower its rate to that of ddp"
+            needs_caveat = row is results.winner and has_rounds and (row.rate or 0.0) > (results[DDP].rate or math.inf)
+            yield "choice", f"on this link, {listed([row])} takes {choice}" + caveat * needs_caveat
     if at_edge := [row for row in rows if row.rate_factor in (MOST_FACTOR, 1 / MOST_FACTOR)]:
         yield "rate", f"the search has ended at its limit for {listed(at_edge)}: a rate beyond it may be better"
 

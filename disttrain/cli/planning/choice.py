@@ -11,23 +11,25 @@ from typing import NamedTuple
 import torch
 
 from disttrain.cli.planning.prediction import Link, Rehearsal, RunTimes, rehearse, stand_in
-from disttrain.compression import EF21, EControl, PowerSGD
+from disttrain.compression import PowerSGD, RowColumn
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout
 from disttrain.strategies import AutoConfig, CO2Config, DPSGDConfig
 from disttrain.strategies.auto.decision import FRAGMENTS, LinkLoad, RoundSettings, decide
+from disttrain.strategies.auto.gradients import CONFIGS, SHARES, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import StrategyConfig
-from disttrain.strategies.every_step import CompressedConfig, DDPCastConfig, DDPConfig
+from disttrain.strategies.compressed import EControlConfig, EF21Config
+from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 
 ALONE = "one machine alone"
 LAYERS: Mapping[str, StrategyConfig] = {
-    "ef21": CompressedConfig(feedback=EF21()),
-    "econtrol": CompressedConfig(feedback=EControl()),
+    "ef21": EF21Config(),
+    "econtrol": EControlConfig(),
     "co2": CO2Config(),
     "dpsgd": DPSGDConfig(),
 }
@@ -54,7 +56,8 @@ class ForecastInputs(NamedTuple):
     entry_bytes: int = 4
     """The element size of the trained parameters."""
     is_sharded: bool = False
-    """Whether workers shard their models, so that they make rounds on any link."""
+    """Whether workers shard their models. ``auto`` then makes rounds on any link."""
+    compresses_gradients: bool = True
 
     @property
     def compute_seconds(self) -> float:
@@ -90,7 +93,22 @@ class ForecastInputs(NamedTuple):
 
     @property
     def load(self) -> LinkLoad:
-        return LinkLoad.of(self.layout, self.entry_bytes, len(self.workers))
+        load = LinkLoad.of(self.layout, self.entry_bytes, len(self.workers))._replace(overlaps_backward=not self.is_sharded)
+        return load.with_compression(self.layout) if self.compresses_gradients else load
+
+    @property
+    def gradients(self) -> Gradients | None:
+        """The cheapest way of averaging gradients that suits the link; None if there is none."""
+        step = max(1, round(self.compute_seconds * SECOND))
+        least = Gradients.CAST if self.is_sharded else Gradients.EXACT  # ddp would shard one model over all hosts
+        return self.load.cheapest_gradients(self.link.speed, step, step, least)
+
+    @property
+    def strategy_of_auto(self) -> StrategyConfig:
+        """The strategy that does what ``auto`` does."""
+        if (rounds := self.decision()) is not None:
+            return strategy_for(rounds, self.steps)
+        return CONFIGS[self.gradients or Gradients.EXACT]
 
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
@@ -127,6 +145,9 @@ class Forecast(NamedTuple):
         if self.strategy is None:
             return {}
         settings = {"name": self.strategy.name} | dict(_changed(self.strategy))
+        if self.strategy in CONFIGS.values():  # its feedback is the compressor's default
+            keys = {"name": "name", "compressor": "compressor.name", "delay": "delay"}
+            return {typed: settings[key] for key, typed in keys.items() if key in settings}
         if not isinstance(config := self.strategy, ThinLinkConfig) or config.fragments == 1:
             return settings
         if config.feedback == ThinLinkConfig(fragments=config.fragments).feedback:  # fragments have other defaults
@@ -137,7 +158,7 @@ class Forecast(NamedTuple):
     def title(self) -> str:
         """The strategy's name with its main settings, short enough for a table."""
         layer = next((name for name, config in LAYERS.items() if config == self.strategy), None)
-        return layer or str(self).partition(" fragments=")[0]
+        return layer or str(self).partition(" fragments=")[0].replace("compressor.name=", "")
 
     def __str__(self) -> str:
         words = (value if key == "name" else f"{key}={value}" for key, value in self.settings.items())
@@ -169,6 +190,9 @@ def rehearsal_of(
     size = bytes_sent = layout.numel / small.numel
     if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes grow with rows + columns
         bytes_sent = compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
+    elif isinstance(compressor, RowColumn):  # its scales weigh less in large matrices
+        sent, rehearsed = (sum(compressor.bytes_for(unit.shape) for unit in each.units) for each in (layout, small))
+        bytes_sent = sent / rehearsed
     rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, size, has_adam, is_sharded, steps)
     return rehearsal.scaled(size, bytes_sent)
 
@@ -183,18 +207,25 @@ def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
     seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
     memory = rehearsal.state_bytes + round(config.build().temporary_copies * 4 * situation.layout.numel)
     computing, worth = situation.compute_seconds / seconds, None
-    if isinstance(config, DDPConfig | DDPCastConfig):
-        worth = speedup_of_gradients(situation.speed, computing)
+    if (share := _share_of_gradients(config)) is not None:
+        worth = speedup_of_gradients(situation.speed, computing, share)
     elif isinstance(config, ThinLinkConfig) and _is_as_under_auto(config, situation.steps):
         link_steps = config.period * rehearsal.link_seconds(situation.link) / longer / situation.compute_seconds
         worth = speedup_of_rounds(situation.speed, computing, config.period, link_steps, situation.optimizer, situation.steps)
     return Forecast(config, seconds, max(0.0, 1 - compute / seconds), rehearsal.wire_bytes / longer, memory, worth)
 
 
+def _share_of_gradients(config: StrategyConfig) -> float | None:
+    """Returns the share of DDP's gain that a strategy with gradients keeps; None if it was not measured."""
+    if isinstance(config, DDPConfig) or (isinstance(config, DDPCastConfig) and not config.delay):
+        return 1.0
+    return next((SHARES[way] for way, each in CONFIGS.items() if each == config), None)
+
+
 def times_of_run(config: StrategyConfig, situation: ForecastInputs) -> RunTimes:
     """Dry-runs all of the situation's steps, and returns their times. Unlike a forecast, these include a run's start and end."""
     if isinstance(config, AutoConfig):
-        config = strategy_for(_as_auto_is_told(config, situation).decision(), situation.steps)
+        config = _as_auto_is_told(config, situation).strategy_of_auto
     workers = len(situation.workers)
     rehearsal = rehearsal_of(config, situation.layout, workers, situation.has_adam, situation.is_sharded, situation.steps)
     return rehearsal.run_times(situation.compute_seconds + situation.is_here * rehearsal.own_seconds, situation.link)
@@ -203,7 +234,8 @@ def times_of_run(config: StrategyConfig, situation: ForecastInputs) -> RunTimes:
 def _as_auto_is_told(config: AutoConfig, situation: ForecastInputs) -> ForecastInputs:
     """Returns the situation with the link and the step time of ``auto``'s own settings, by which it decides."""
     link = situation.link if config.link is None else Link(config.link, config.latency, measured=False)
-    return situation._replace(workers=(Worker(config.step_time or situation.compute_seconds, link),) * len(situation.workers))
+    workers = (Worker(config.step_time or situation.compute_seconds, link),) * len(situation.workers)
+    return situation._replace(workers=workers, compresses_gradients=config.compresses_gradients)
 
 
 def _is_as_under_auto(config: ThinLinkConfig, steps: int | None) -> bool:
@@ -219,12 +251,12 @@ def strategy_for(rounds: RoundSettings | None, steps: int | None = None) -> Stra
 
 
 def forecasts(situation: ForecastInputs) -> list[Forecast]:
-    """Returns the usual forecasts: one machine alone, ddp, ddp_cast, and thin_link with the rounds that fit the link."""
+    """Returns the usual forecasts: one machine alone, the ways to average gradients, and thin_link with fitting rounds."""
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
     thin_link = strategy_for(situation.decision(may_average_gradients=False), situation.steps)
-    every_step = () if situation.is_sharded else (DDPConfig(), DDPCastConfig())
+    every_step = [config for way, config in CONFIGS.items() if way != Gradients.EXACT or not situation.is_sharded]
     return [alone, *(forecast(config, situation) for config in (*every_step, thin_link))]
 
 
@@ -235,7 +267,13 @@ def forecasts_of_layers(situation: ForecastInputs) -> list[Forecast]:
 
 def forecast_of_auto(situation: ForecastInputs) -> Forecast:
     """Returns the forecast of the strategy that ``auto`` chooses. The situation must have several workers."""
-    return forecast(strategy_for(situation.decision(), situation.steps), situation)
+    return forecast(situation.strategy_of_auto, situation)
+
+
+def forecast_to_take(situation: ForecastInputs) -> Forecast:
+    """Returns the forecast of the cheapest way that keeps DDP's loss. That is ``auto``'s choice, unless workers are sharded."""
+    way = situation.gradients
+    return forecast_of_auto(situation) if way is None else forecast(CONFIGS[way], situation)
 
 
 def rounds_that_gain(situation: ForecastInputs) -> RoundSettings | None:

@@ -21,6 +21,7 @@ from disttrain.cli.planning.choice import (
     Worker,
     forecast,
     forecast_of_auto,
+    forecast_to_take,
     forecasts,
     forecasts_of_layers,
     not_worth_adding,
@@ -40,6 +41,7 @@ from disttrain.recording.display import Display, readable_bytes
 from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.announcements import SPEEDUP_ADVICE, budget_text, decision_text, rounded_time
 from disttrain.strategies.auto.decision import MOST_WAITING_PERCENT
+from disttrain.strategies.auto.gradients import SAME_RECIPE, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, RateFactors
 from disttrain.strategies.roles import ForwardOnly
@@ -121,6 +123,7 @@ def plan(
         subject.is_here,
         subject.entry_bytes,
         config.is_sharded,
+        getattr(strategy, "compresses_gradients", True),
     )
     display.announce(subject.lines | {
         "run": f"{num_workers} worker{'s' * (num_workers > 1)}, {config.training.steps:,} steps, {config.optimizer.name}",
@@ -191,19 +194,22 @@ def advice(situation: ForecastInputs) -> dict[str, str]:
     """Returns the lines that recommend ``auto``'s choice, or one machine alone if that choice does not beat it."""
     if len(situation.workers) == 1:
         return {"take": ALONE}
-    taken = forecast_of_auto(situation)
+    taken = forecast_to_take(situation)
     assert taken.worth is not None
     settings = " ".join(f"strategy.{key}={value}" for key, value in taken.settings.items())
+    of_auto = decision_text(situation.decision(), situation.load.fragments, way=situation.gradients or Gradients.EXACT)
     is_the_links_fault = not taken.worth.beats_one_machine and taken.speedup < 0.9 * situation.speed
     return {
         "take": settings if taken.worth.beats_one_machine else ALONE,
         "because": taken.worth.verdict(len(situation.workers)) + f"; {SPEEDUP_ADVICE}" * is_the_links_fault,
-        "auto": f"would take {decision_text(situation.decision(), situation.load.fragments)}",
+        "auto": f"would take {of_auto}",
     }
 
 
 def learning_rate(situation: ForecastInputs) -> str:
-    """Returns the advice on the learning rate. It is empty unless ``auto`` would make rounds that beat one machine."""
+    """Returns the advice on the learning rate. It is empty unless the advised strategy beats one machine."""
+    if len(situation.workers) > 1 and situation.gradients is not None:
+        return SAME_RECIPE if forecast_to_take(situation).speedup >= NEARLY else ""
     if rounds_that_gain(situation) is None:
         return ""
     factors = RateFactors.of(situation.speed, situation.kind_of_steps, has_adapters(situation.layout))
@@ -211,11 +217,11 @@ def learning_rate(situation: ForecastInputs) -> str:
 
 
 def better_row(situation: ForecastInputs, rows: Sequence[Forecast]) -> str:
-    """Names a strategy that is estimated to learn clearly faster than ``auto``'s; empty if there is none."""
+    """Names a strategy that is estimated to learn clearly faster than the advised one; empty if there is none."""
     best = max(rows, key=lambda each: each.speedup)
-    if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_of_auto(situation).speedup):
+    if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_to_take(situation).speedup):
         return ""
-    rule = f"auto averages whole gradients if workers would wait for at most {MOST_WAITING_PERCENT} % of a step"
+    rule = f"auto takes the most exact gradients for which workers would wait at most {MOST_WAITING_PERCENT} % of a step"
     return f"{best}, which may learn faster in this run. But {rule}, and otherwise makes rounds"
 
 

@@ -25,7 +25,7 @@ from disttrain.strategies.auto.announcements import link_text
 from disttrain.strategies.auto.decision import BUCKET
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.roles import delays_gradients, rounds_of
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
@@ -203,7 +203,10 @@ def rehearse(
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # this thread's CPU time, which other programs do not affect
     for _ in range(steps or ROUNDS * strategy.period):
-        if strategy.gradients_due:
+        if delays_gradients(strategy):
+            stage.events.append(ComputeEvent(1.0))
+            strategy.reduce(layout.units, [unit.flat(gradients) for unit in layout.units])
+        elif strategy.gradients_due:
             _reduce(strategy, gradients, stage, size, 0.0 if is_sharded else BACKWARD_SHARE)
         else:
             stage.events.append(ComputeEvent(1.0))

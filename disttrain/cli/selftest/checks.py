@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from disttrain.cli.launch.worker import work
 from disttrain.cli.selftest import problem
+from disttrain.cli.selftest.coding import check_coding
 from disttrain.cli.selftest.problem import STEPS, Mismatch, held_out_loss, make_step, network, same_loss
 from disttrain.cli.selftest.sharded import check_sharded
 from disttrain.driver.attachment import attach as attach_strategy
@@ -185,6 +186,7 @@ CHECKS = {
     "hub": Check(hub),
     "trainer": Check(trainer, packages=("transformers", "accelerate")),
     "config": Check(config),
+    "coding": Check(check_coding),
     "strategies": Check(partial(every_strategy, "gloo"), workers=2),
     "nccl": Check(partial(every_strategy, "nccl"), workers=2, needs_nccl=True),
     "fsdp": Check(check_sharded, workers=2, shards=True),

@@ -141,14 +141,14 @@ class GradientHook:
         if strategy.gradients is None:
             return self._lane.start_mean_(bucket.buffer())  # torch's own asynchrony
         if isinstance(strategy, DDPCast):  # it treats all entries alike, so the bucket need not be taken apart
-            job = strategy.gradients.start(lambda x: strategy.reduce_whole(x[None])[0], bucket.buffer())
+            job = strategy.gradients.start(lambda x: [strategy.reduce_whole(x[None])], bucket.buffer())
         else:
             units = [self._units.get(id(parameter)) for parameter in bucket.parameters()]
             job = strategy.gradients.start(self._reduce_units, units, bucket.gradients())
         # DDP keeps all results until backward ends. In the buckets' own memory they need no more.
-        return job.as_torch_future().then(lambda future: bucket.buffer().copy_(future.value()))
+        return job.as_torch_future().then(lambda future: _filled(bucket.buffer(), future.value()))
 
-    def _reduce_units(self, units: list[Unit | None], gradients: list[Tensor]) -> Tensor:
+    def _reduce_units(self, units: list[Unit | None], gradients: list[Tensor]) -> list[Tensor]:
         """Runs on the strategy's lane. Parameters that the strategy does not have yet get the plain mean."""
         rows = [gradient.reshape(1, -1) for gradient in gradients]
         known = [unit for unit in units if unit is not None]
@@ -156,8 +156,7 @@ class GradientHook:
         reduced = iter(self._strategy.reduce(known, own_rows) if known else ())
         lane = self._strategy.gradients
         assert lane is not None
-        parts = [lane.mean(row) if unit is None else next(reduced) for unit, row in zip(units, rows, strict=True)]
-        return torch.cat(parts, dim=1)[0]
+        return [lane.mean(row) if unit is None else next(reduced) for unit, row in zip(units, rows, strict=True)]
 
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
@@ -178,11 +177,18 @@ class GradientHook:
         if lane is None:
             flat = self._lane.mean(torch.cat([gradient.reshape(1, -1) for gradient in gradients], dim=1))[0]
         else:
-            flat = lane.start(self._reduce_units, [self._units.get(id(p)) for p, _ in chosen], gradients).take()
+            units = [self._units.get(id(p)) for p, _ in chosen]
+            flat = torch.cat(lane.start(self._reduce_units, units, gradients).take(), dim=1)[0]
         flat = flat if factor is None else flat * factor
         for (parameter, gradient), mean in zip(chosen, flat.split([p.numel() for p, _ in chosen]), strict=True):
             if has_data and (gradient is not None or mean.any()):
                 parameter.grad = torch.empty_like(parameter).copy_(mean.view(parameter.shape))
+
+
+def _filled(buffer: Tensor, parts: list[Tensor]) -> Tensor:
+    """Writes ``parts [1, d_part]`` to a bucket's buffer, one after another, and returns the buffer."""
+    torch._foreach_copy_(buffer[None].split([part.shape[1] for part in parts], dim=1), parts)
+    return buffer
 
 
 def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:

@@ -17,7 +17,7 @@ from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.ddp.hook import GradientHook
 from disttrain.driver.model_state.buffer_broadcast import BufferBroadcast, BufferWatch
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.roles import rounds_of, syncs_in_backward
 from disttrain.worlds.same_start import logs_for_host
 
 CALL_THE_MODULE = (
@@ -55,13 +55,13 @@ class DDPSwitches:
 
     def update_ddp_sync(self) -> None:
         """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
-        self._ddp.require_backward_grad_sync = self._strategy.gradients_due
-        if not self._strategy.gradients_due:
+        self._ddp.require_backward_grad_sync = syncs_in_backward(self._strategy)
+        if not syncs_in_backward(self._strategy):
             self._ddp.require_forward_param_sync = False
 
     def check_the_exchange(self) -> None:
         """Raises a UserError unless DDP has done with a step's gradients what the strategy wants."""
-        if not self._strategy.gradients_due:
+        if not syncs_in_backward(self._strategy):
             if self._ddp.require_forward_param_sync:  # torch sets it in a pass whose gradients it reduces
                 raise UserError(CALL_THE_MODULE)
         elif self._hook is not None and not self._hook.was_called():
@@ -70,7 +70,7 @@ class DDPSwitches:
 
     def _before_forward(self, *_: Any) -> None:
         """Sets both flags for this pass. Under ``no_grad`` nothing is broadcast, because the other workers may make no pass."""
-        if not self._strategy.gradients_due:
+        if not syncs_in_backward(self._strategy):
             self._ddp.require_backward_grad_sync = False
         self._ddp.require_forward_param_sync = False
         if self._hook is not None and shares_buffers(self._strategy) and torch.is_grad_enabled():
@@ -85,7 +85,7 @@ class DDPSwitches:
 
 def shares_buffers(strategy: Strategy) -> bool:
     """Returns whether all workers average the next step's gradients together, and so can broadcast buffers before it too."""
-    return strategy.gradients_due and not rounds_of(strategy).gradient_lanes  # with such lanes, each group averages by itself
+    return syncs_in_backward(strategy) and not rounds_of(strategy).gradient_lanes  # with these, each group averages by itself
 
 
 def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> None:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import delays_gradients
 
 
 class LossScaling:
@@ -49,10 +50,11 @@ class LossScaling:
         own = torch.tensor([[passes, scale]], dtype=torch.float32, device="cpu")
         everybody = strategy.world.gather(own) if exchanges_gradients else own
         self._others_scale = bool(everybody[..., 1].any())
-        has_own_gradients = not strategy.replicated or strategy.world.elastic  # when its step begins
+        is_in_step = strategy.world.elastic or delays_gradients(strategy)
+        has_own_gradients = not strategy.replicated or is_in_step  # when its step begins
         if (everybody != own).any() or (self._scaler is not None and strategy.lockstep and has_own_gradients):
             self.keep_own_factor()
-        elif (self._scaler is not None or passes > 1) and not strategy.world.elastic:
+        elif (self._scaler is not None or passes > 1) and not is_in_step:
             strategy.context.loss_scale = self._common_factor
 
     def keep_own_factor(self) -> None:

@@ -21,6 +21,7 @@ from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE
 from disttrain.driver.sharded.base import ShardedBase
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.state import DividedState
+from disttrain.driver.sharded.trial_steps import ShardedTrialSteps
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.driver.step_gradients import StepGradients
 from disttrain.strategies.anywhere import runs_anywhere, world_for
@@ -46,13 +47,19 @@ class ShardedSite(ShardedBase):
         strategy.context.weights_have_16_bits = part.x.element_size() == 2
         strategy.begin(part.x, part.division.layout_at(world.site.rank), world_for(strategy, world), seed)
         super().__init__(module, strategy, part.model, world)
-        if strategy.reduces_gradients:
-            self._gradients = _ShardedGradients(strategy, part)
+        self._at_owners = _ShardedGradients(strategy, part) if strategy.reduces_gradients else None
         self._part, self._state = part, DividedState(strategy, part.division, world.site)
         self._has_ended = self._ends_as_a_script = self._compares_starts = False
         self._writes = ShardWrites(module, lambda: part.model.shards, self._ends)
         part.model.after_writing = self._writes.after_a_move
         self._ends.callback(setattr, self, "_has_ended", True)
+
+    @property
+    def _gradients(self) -> StepGradients | None:
+        return self._at_owners
+
+    def _new_trial_steps(self) -> ShardedTrialSteps:
+        return ShardedTrialSteps(self.module, self.strategy, self._part, self._ends)
 
     def _hash(self) -> str:
         return f"hash {sha256_of(dict(self._model.parameters))[:16]}"
@@ -243,8 +250,11 @@ class ShardedSite(ShardedBase):
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
+        self._take_back_the_trial_step()
         with self.live():
             super().settle()
+        if isinstance(self._trials, ShardedTrialSteps):
+            self._trials.to_the_strategy()
 
     def pieces(self) -> dict[str, Tensor]:
         return self._state.pieces(self.strategy.shared | self.strategy.local)
@@ -261,6 +271,8 @@ class ShardedSite(ShardedBase):
 
     def restore_own(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
+        if isinstance(self._trials, ShardedTrialSteps):
+            self._trials.from_the_strategy()
         super().restore_own(saved)
 
     def _optimizers_state(self) -> dict[str, Any]:

@@ -19,7 +19,7 @@ REPLACEABLE = ("DefaultAllGather", "DefaultReduceScatter", "_Counted")
 
 def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:
     """Counts into ``traffic`` from now on. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
-    group = mesh.get_group()
+    group = mesh.get_group(mesh.ndim - 1)
     COUNTED[group] = traffic
     by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config(group)
     # gloo's reduce-scatter is an all-reduce of which it keeps a part; the kernel counts as many bytes.
@@ -32,10 +32,15 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
 
 def has_own_collectives(module: nn.Module) -> bool:
     """Returns whether a script has replaced FSDP's collectives, which counting would undo. Torch has no public way to ask."""
+    kinds = {type(each) for group in parameter_groups(module) for each in (group._all_gather_comm, group._reduce_scatter_comm)}
+    return any(kind.__name__ not in REPLACEABLE for kind in kinds)
+
+
+def parameter_groups(module: nn.Module) -> list[Any]:
+    """Returns FSDP's own objects for the parameters that it gathers and reduces together."""
     states = (part._get_fsdp_state() for part in sharded_parts(module))
     groups = (group for state in states for group in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group])
-    kinds = {type(each) for group in groups if group for each in (group._all_gather_comm, group._reduce_scatter_comm)}
-    return any(kind.__name__ not in REPLACEABLE for kind in kinds)
+    return [group for group in groups if group]
 
 
 class _Counted:

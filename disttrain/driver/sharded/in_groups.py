@@ -25,11 +25,11 @@ from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
-from disttrain.strategies.groups import Average, Groups
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.around import WorldWrapper
+from disttrain.worlds.groups import Average, Groups
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 from disttrain.worlds.torch_world import TorchWorld
@@ -60,7 +60,7 @@ class _GroupsOfRows(Groups):
         return self.size
 
     def between(self) -> World:
-        return next(lane for lane in self._across if len(lane.rows))
+        return next(lane for lane in self.across if len(lane.rows))
 
     def mean(self, x: Tensor, average: Average | None = None) -> Tensor:
         return self.mean_of_shards(x, average)

@@ -24,7 +24,8 @@ Shards = Mapping[str, Tensor]
 class ShardedModel:
     """The parameters of a sharded module. All processes must call :meth:`read`, :meth:`write` and :meth:`one_by_one` alike.
 
-    Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``.
+    Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``. In a
+    hybrid mesh, the site is one row.
 
     Attributes:
         like: an empty tensor with the dtype and device of the shards.
@@ -44,8 +45,8 @@ class ShardedModel:
         reduce_unused_parameters(module)
         free_autocast_copies(module)
         first = next(iter(self.trained.values()))
-        self.holders, self.like = ShardHolders(first.device_mesh, 0), shard_of(first).new_empty(0)
-        self._cuts = {name: self.holders.cut(p.shape, p.placements[0].dim) for name, p in self.trained.items()}
+        self.holders, self.like = ShardHolders(first.device_mesh, first.device_mesh.ndim - 1), shard_of(first).new_empty(0)
+        self._cuts = {name: self.holders.cut(p.shape, p.placements[-1].dim) for name, p in self.trained.items()}
 
     def reshard(self) -> None:
         reshard(self._module)
@@ -117,11 +118,19 @@ def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
     sync_initial_state(module, TorchWorld(site.group), ignored={name for name, each in named if is_sharded(each) or each.is_meta})
 
 
+def own_row(mesh: Any) -> list[int]:
+    """Returns the ranks with which this process shares one replica: all of a plain mesh, or a row of a hybrid one."""
+    ranks: list[int] = mesh.mesh[tuple(mesh.get_coordinate()[:-1])].tolist()
+    return ranks
+
+
 def _check(name: str, parameter: Any, ranks: list[int]) -> None:
     if not is_sharded(parameter):
         raise ValueError(f"{name} is trained and not sharded, so nobody averages its gradients: call fully_shard with the whole "
                          "model too, and let it ignore only frozen parameters")  # fmt: skip
-    if parameter.device_mesh.mesh.tolist() != ranks or type(parameter.placements[0]).__name__ != "Shard":
+    *replicas, shards = parameter.placements
+    is_by_rows = type(shards).__name__ == "Shard" and all(each.is_replicate() for each in replicas)
+    if not is_by_rows or own_row(parameter.device_mesh) != ranks:
         raise ValueError(f"{name} is not sharded over all {len(ranks)} processes in their order: call fully_shard without a mesh")
     if parameter.device.type != parameter.device_mesh.device_type:
         raise ValueError(f"{name} is on {parameter.device}, and its mesh on {parameter.device_mesh.device_type}: give the model "

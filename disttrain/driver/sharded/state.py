@@ -34,7 +34,7 @@ def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[
         layout, start, repeat = fragments[number].layout, width, blocks.fragments[:at].count(number)
         for unit in layout.units:
             first = width if blocks.is_packed else start + unit.offset
-            width = first + unit.numel
+            width = first + blocks.size_of(unit)
             places[Place(unit.name, number, repeat)] = slice(first, width)
         width = width if blocks.is_packed else start + layout.d
     return places, width

@@ -96,7 +96,7 @@ class _Uses:
     """
 
     def __init__(self, mesh: Any) -> None:
-        self._group, self._device = mesh.get_group(), mesh.device_type
+        self._group, self._device = mesh.get_group(mesh.ndim - 1), mesh.device_type
         self._reduced: list[_Parameter] = []
 
     def before_forward(self, parameters: list[_Parameter], *_: Any) -> None:

@@ -224,6 +224,8 @@ class CodecSpec(WireMessage):
     """The dtype of plain floats, and of the sum."""
     vectors: tuple[tuple[PositiveInt, NonNegativeInt], ...]
     """Pairs of (number of vectors, entries in each), in the payload's order."""
+    columns: tuple[NonNegativeInt, ...] = ()
+    """For each pair, the length of its vectors' rows; empty if the compressor treats all shapes alike."""
     has_work: bool = False
     """Whether the sender's weight in the mean follows the vectors, as a float64."""
     mean_bytes: NonNegativeInt

@@ -101,6 +101,11 @@ def _time(seconds: float) -> str:
     return readable_seconds(seconds) if seconds >= 60 else f"{seconds:.1f}s"
 
 
+def _slow_bytes(run: RunRecord) -> str:
+    """Returns the name of the bytes that cross the slow link."""
+    return "wire_bytes" if run.number("host_bytes") is None else "host_bytes"
+
+
 COLUMNS = (
     Column("Model", lambda run: run.text("own_model") or None),
     Column("Data", lambda run: run.text("own_data") or None),
@@ -115,7 +120,8 @@ COLUMNS = (
     Column("Validated at step", lambda run: None if run.validation_step == run.number("steps", "step") else run.validation_step),
     Column("Accuracy", lambda run: run.number("validation_accuracy"), _percent, max, "Highest accuracy", True),
     Column("Sent per worker", lambda run: run.number("wire_bytes"), readable_bytes, min, "Fewest bytes"),
-    Column("Of torch DDP’s", lambda run: _ratio(run, "wire_bytes", "ddp_wire_bytes"), _percent, min),
+    Column("Between hosts", lambda run: run.number("host_bytes"), readable_bytes, min),
+    Column("Of torch DDP’s", lambda run: _ratio(run, _slow_bytes(run), "ddp_wire_bytes"), _percent, min),
     Column("Sent by clients", lambda run: run.number("bytes_up"), readable_bytes, min, "Fewest bytes"),
     Column("Time", lambda run: run.number("seconds"), _time, min, "Fastest"),
     Column("Tokens/s", lambda run: _ratio(run, "tokens", "seconds"), best=max),
@@ -164,7 +170,8 @@ def _remark(column: Column, run: RunRecord) -> str:
 
 
 def _share_of_ddp(column: Column, run: RunRecord) -> str:
-    share = _ratio(run, "wire_bytes", "ddp_wire_bytes") if column.verdict == "Fewest bytes" else None
+    is_compared = column.title == ("Sent per worker" if _slow_bytes(run) == "wire_bytes" else "Between hosts")
+    share = _ratio(run, _slow_bytes(run), "ddp_wire_bytes") if is_compared else None
     return "" if share is None else f"{_percent(share)} of torch DDP’s"
 
 

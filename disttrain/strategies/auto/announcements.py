@@ -9,6 +9,7 @@ from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, format_duration
 from disttrain.strategies.auto.decision import RoundSettings, Timing, saves_cost
 from disttrain.strategies.auto.estimates import SpeedEstimates
+from disttrain.strategies.auto.gradients import SAME_RECIPE, SHARES, TEXTS, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import ExtraWorkerGain, RateFactors, Speedup, speedup_of_gradients, speedup_of_rounds
 from disttrain.strategies.base import Strategy
@@ -35,10 +36,10 @@ def budget_text(bits_per_second: float, step_seconds: float, parameters: int) ->
     return f"{f'{bits:.2g}' if bits < 10 else f'{bits:,.0f}'} bits for each parameter and step"
 
 
-def decision_text(rounds: RoundSettings | None, fragments: int, refines: bool = True) -> str:
-    """Names the settings with which ``thin_link`` does the same."""
+def decision_text(rounds: RoundSettings | None, fragments: int, refines: bool = True, way: Gradients = Gradients.EXACT) -> str:
+    """Names the settings with which another strategy does the same."""
     if rounds is None:
-        return "gradients in every step, as ddp does with less memory"
+        return TEXTS[way]
     return f"thin_link period={rounds.period} fragments={fragments} delay={rounds.delay}" + " refines_steps=true" * refines
 
 
@@ -51,6 +52,7 @@ class Chosen(NamedTuple):
     optimizer: str
     steps: Steps
     refines: bool
+    way: Gradients = Gradients.EXACT
 
 
 class ChoiceAnnouncer:
@@ -65,6 +67,7 @@ class ChoiceAnnouncer:
         self._judged_workers = 0
         self._has_announced_enough = False
         self._announced_factors: RateFactors | None = None
+        self._has_announced_recipe = False
         self._verdicts: set[tuple[int, bool]] = set()  # each is logged once, or they would alternate near the limit
 
     @property
@@ -90,9 +93,12 @@ class ChoiceAnnouncer:
             found.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
         if saves_cost(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
-        decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines)
+        decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines, chosen.way)
         strategy.context.tell(f"step {counted_steps(strategy)}: auto {verb} {decision} ({'; '.join(found)})")
         self._announce_speedup(chosen)
+        if chosen.rounds is None and not self._has_announced_recipe:
+            self._has_announced_recipe = True
+            strategy.context.tell(SAME_RECIPE)
 
     def announce_if_workers_changed(self, chosen: Chosen) -> None:
         if self.has_announced and self._estimates.has_steady_workers and self._estimates.measures.workers != self._judged_workers:
@@ -142,7 +148,7 @@ class ChoiceAnnouncer:
         strategy, measures, rounds, timing = self._strategy, self._estimates.measures, chosen.rounds, chosen.timing
         speed = measures.speed / 1000
         if rounds is None:
-            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting))
+            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting), SHARES[chosen.way])
         link_steps = timing.fragments * measures.exchange / measures.step
         computing = min(1.0, rounds.period * measures.step / max(1, timing.round)) if not trains_on(strategy) else 1.0
         return speedup_of_rounds(speed, computing, rounds.period, link_steps, chosen.optimizer, strategy.context.total_steps)

@@ -1,5 +1,7 @@
 """Chooses between averaging gradients and rounds, and fits the rounds' period and delay to a link. Begin with :func:`decide`.
 
+Gradients come first, because they keep DDP's loss and recipe. Of their ways in `gradients.py`, the first that suits is taken.
+
 The inputs are what ``auto`` has measured, or what ``disttrain plan`` is given. Times are in microseconds. All arithmetic is on
 integers, so workers with the same measurements make the same choice on any host.
 
@@ -9,10 +11,12 @@ rounds. But long rounds learn less in a step (see `speedup.py`), so it lengthens
 """
 
 import math
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.core.parameters import Layout
+from disttrain.strategies.auto.gradients import Gradients, compressed_bytes
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
@@ -150,6 +154,12 @@ class LinkLoad(NamedTuple):
     num_workers: int
     elastic: bool
     cost_saving: CostSaving = CostSaving()
+    compressed_bytes: Mapping[Gradients, int] = {}
+    """What a host sends in a step, for each way of compressing gradients that the run may take."""
+    crowding_percent: int = 100
+    """The speed of a host's link, in percent of the link that one of its workers measures while all of them send."""
+    overlaps_backward: bool = True
+    """False if gradients are sent only after backward, as by a sharded worker."""
 
     @classmethod
     def of(
@@ -164,14 +174,33 @@ class LinkLoad(NamedTuple):
             len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, cost_saving or CostSaving()
         )
 
+    def with_compression(self, layout: Layout, group_size: int = 1) -> "LinkLoad":
+        """Returns the load of a run that may also compress gradients, in groups of so many workers."""
+        return self._replace(compressed_bytes=compressed_bytes(layout, self.num_workers, group_size))
+
+    @property
+    def ways(self) -> list[Gradients]:
+        return [Gradients.EXACT, *self.compressed_bytes]
+
     def exchange_time(self, link: LinkSpeed) -> int:
         """Returns how long the exchange of one fragment takes."""
         return transfer_time(self.fragment_bytes, link.bytes_per_second) + link.latency
 
-    def waiting(self, link: LinkSpeed, step: int) -> int:
+    def waiting(self, link: LinkSpeed, step: int, way: Gradients = Gradients.EXACT) -> int:
         """Returns how long workers would wait for gradients in a step."""
-        sending = transfer_time(all_reduce_wire_bytes(self.gradient_bytes, self.num_workers), link.bytes_per_second)
-        return waiting_for_gradients(sending + 2 * (self.num_workers - 1) * link.latency, step, self.gradient_bytes)
+        if way == Gradients.EXACT:
+            sent, hops = all_reduce_wire_bytes(self.gradient_bytes, self.num_workers), 2 * (self.num_workers - 1)
+        else:  # two phases, for one bucket after another
+            sent, hops = self.compressed_bytes[way], 2 * (1 if way == Gradients.LATE else -(-self.gradient_bytes // BUCKET))
+        exchange = transfer_time(sent, link.bytes_per_second * self.crowding_percent // 100) + hops * link.latency
+        if way == Gradients.LATE:  # with the leeway, it must fit into a step: rounds learn nearly as much, and never wait
+            return max(0, exchange * LEEWAY // 100 - step)
+        return waiting_for_gradients(exchange, step, self.gradient_bytes) if self.overlaps_backward else exchange
+
+    def cheapest_gradients(self, link: LinkSpeed, step: int, fastest_step: int, least: int = 0) -> Gradients | None:
+        """Returns the first way, from ``least`` on, with which workers would hardly wait; None if there is none."""
+        ways = (way for way in self.ways if way >= least)
+        return next((way for way in ways if suits_gradients(self.waiting(link, step, way), step, fastest_step)), None)
 
 
 def decide(
@@ -181,7 +210,7 @@ def decide(
 
     ``step`` is the time of the slowest worker's step. A worker may lag by ``late`` steps, which the delay has to cover.
     """
-    if may_average_gradients and suits_gradients(load.waiting(link, step), step, fastest_step):
+    if may_average_gradients and load.cheapest_gradients(link, step, fastest_step) is not None:
         return None
     return shortest_rounds(
         Timing(step, load.exchange_time(link), link.latency, load.elastic, load.fragments, late, load.cost_saving)

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from disttrain.strategies.auto.decision import AMPLE, LinkLoad
+from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures
 from disttrain.worlds.world import CPU
 
@@ -26,6 +27,8 @@ class SpeedEstimates:
     """
 
     load: LinkLoad
+    way = Gradients.EXACT
+    """The way in which gradients are averaged, if they are."""
 
     def __init__(self, link: LinkSpeed | None, step: int | None) -> None:
         self._given_link, self._given_step = link, step
@@ -106,6 +109,6 @@ class SpeedEstimates:
         least = {
             "exchange": self.load.exchange_time(link),
             "latency": link.latency,
-            "waiting": self.load.waiting(link, found.step),
+            "waiting": self.load.waiting(link, found.step, self.way),
         }
         return found._replace(**{name: time if step else max(time, getattr(found, name)) for name, time in least.items()})

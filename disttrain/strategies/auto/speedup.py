@@ -123,12 +123,12 @@ def share_of_gain(period: float, optimizer: str) -> float:
     return shares[upper - 1] + fraction * (shares[upper] - shares[upper - 1])
 
 
-def speedup_of_gradients(speed: float, computing: float) -> Speedup:
+def speedup_of_gradients(speed: float, computing: float, share: float = 1.0) -> Speedup:
     """Returns the speedup if gradients are averaged in every step.
 
     ``speed`` is the sum of the workers' speeds over the fastest one's, and ``computing`` the share of time without waiting.
     """
-    return Speedup(speed * computing)
+    return Speedup(speed**share * computing)
 
 
 def speedup_of_rounds(

@@ -1,4 +1,4 @@
-"""``auto``: ``thin_link`` with rounds as short as the link allows, or averaged gradients if the link is fast enough for them.
+"""``auto``: ``thin_link`` with rounds as short as the link allows, or gradients in every step if the link suits them in 2 bits.
 
 Workers make their first steps alone, and time them. Then they probe the link with messages that grow only while they are quick,
 and choose. So a thin link never has to carry a whole gradient. An elastic run has only rounds to choose from, and needs no probe:
@@ -11,7 +11,7 @@ same on all workers, and are saved in checkpoints.
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
@@ -20,7 +20,7 @@ from pydantic import Field
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain.core.parameters import Layout
+from disttrain.core.parameters import Layout, Unit
 from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import optimizers
 from disttrain.strategies.auto.announcements import ChoiceAnnouncer, Chosen
@@ -36,13 +36,14 @@ from disttrain.strategies.auto.decision import (
     suits_gradients,
 )
 from disttrain.strategies.auto.estimates import SpeedEstimates
+from disttrain.strategies.auto.gradients import CONFIGS, Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summarize_reports
 from disttrain.strategies.auto.speedup import Speedup
-from disttrain.strategies.base import StrategyConfig, strategies
+from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.needs import Need
-from disttrain.strategies.roles import Cadence, counted_steps
+from disttrain.strategies.roles import Cadence, HasArrangement, MayDelayGradients, counted_steps, late_gradients_of
 from disttrain.strategies.rounds import Pending
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.thin_link.strategy import ThinLink, ThinLinkConfig
@@ -95,12 +96,14 @@ class Choice(NamedTuple):
         )
 
 
-class Auto(ThinLink):
+class Auto(HasArrangement, MayDelayGradients, ThinLink):
     """The strategy ``auto``: a ``thin_link`` that changes its own period and delay, or replaces rounds by averaged gradients.
 
     Threads: :meth:`average`, ``Reporter.gather_reports`` and the probe of the link run as jobs on the lane. All other methods run
     in the training loop's thread, and so does the second probe, over the GPUs' interconnect. Workers decide only by gathered
     reports, so all of them make the same change in the same tick.
+
+    Compressed gradients are left to a strategy of their own, which exists only while they are chosen.
     """
 
     may_retime = True
@@ -120,6 +123,8 @@ class Auto(ThinLink):
         self._optimizers: list[Optimizer] = []
         self._has_skips = self._was_left_out = False
         self._longest_step = 1  # in steps of the run
+        self._compressing: Strategy | None = None
+        self._may_compress = config.compresses_gradients
         self._announcer = ChoiceAnnouncer(self, self._estimates, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
@@ -128,8 +133,40 @@ class Auto(ThinLink):
         self._reporter = Reporter(self.context.step_timer)
         cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else None
         self._estimates.load = LinkLoad.of(self.whole_layout, x.element_size(), world.size, world.elastic, cost_saving)
+        self._allow_compression(self._may_compress)
+        self._take(self._estimates.way)
         if self._is_alone:
             self._update_choice(mode=ExchangeMode.GRADIENTS, probe_at=0, workers=1)
+
+    def _allow_compression(self, is_allowed: bool) -> None:
+        hosts, load = self.world.hosts, self._estimates.load._replace(compressed_bytes={})
+        self._may_compress = is_allowed
+        if is_allowed and self.averages_gradients and not self.context.has_sparse_gradients:
+            load = load.with_compression(self.layout, hosts.group_size)
+        is_crowded = self.settings.link is None and hosts.group_size > 1
+        most = max(hosts._replace(own=host).crowding for host in set(hosts.numbers)) if is_crowded else 1.0
+        self._estimates.load = load._replace(crowding_percent=round(100 * most))
+
+    def _take(self, way: Gradients) -> None:
+        """Averages gradients in this way from now on, whenever they are due. All workers must call it."""
+        if self._compressing is not None:
+            self._compressing.finish()
+        self._estimates.way, self._compressing = way, None
+        self.gradients = self.late_gradients = None
+        if way != Gradients.EXACT:
+            self._compressing = inner = CONFIGS[way].build()
+            inner.context = self.context
+            inner.begin(self.x, self.layout, self.world, self.seed)
+            self.gradients, self.late_gradients = inner.gradients, late_gradients_of(inner)
+
+    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+        assert self._compressing is not None
+        return self._compressing.reduce(units, gradients)
+
+    @property
+    def _overrides_reduce(self) -> bool:
+        """False, so that nothing is set up for compressed gradients before they are chosen."""
+        return False
 
     def follow(self, optimizer: Optimizer) -> None:
         if not self._is_alone:
@@ -242,21 +279,26 @@ class Auto(ThinLink):
         times = measures.step, measures.exchange, measures.latency
         return Timing(*times, self.world.elastic, len(self.fragments), self.choice.late, self._estimates.load.cost_saving)
 
-    def _decide(self, link: LinkSpeed) -> RoundSettings | None:
-        """Returns the rounds that suit a link, or None for gradients.
+    def _decide(self, link: LinkSpeed) -> RoundSettings | Gradients:
+        """Returns the rounds that suit a link, or the way to average gradients.
 
-        Workers that average gradients call this only when they have to give that up, so they always get rounds.
+        Workers that average gradients call this only when they have to give their way up, so they get a later one, or rounds.
         """
-        measures, choice = self._estimates.measures, self.choice
-        is_possible = self.averages_gradients and not self._has_skips and measures.fingerprints == 1
-        may_begin = is_possible and choice.mode != ExchangeMode.GRADIENTS
-        return decide(self._estimates.load, link, measures.step, measures.fastest_step, may_begin, choice.late)
+        measures, choice, load = self._estimates.measures, self.choice, self._estimates.load
+        is_averaging = choice.mode == ExchangeMode.GRADIENTS
+        is_possible = self.averages_gradients and not self._has_skips and (is_averaging or measures.fingerprints == 1)
+        way = load.cheapest_gradients(link, measures.step, measures.fastest_step, is_averaging * (self._estimates.way + 1))
+        if is_possible and way is not None:
+            return way
+        rounds = decide(load, link, measures.step, measures.fastest_step, may_average_gradients=False, late=choice.late)
+        assert rounds is not None
+        return rounds
 
     # --- choosing ----------------------------------------------------------------------------------------------------
 
     def _choose(self) -> None:
         """Changes to the mode that suits the link. If the link is probed, all workers wait meanwhile."""
-        before, report = self.choice.mode, self._reports.take(0)
+        before, way, report = self.choice.mode, self._estimates.way, self._reports.take(0)
         if before == ExchangeMode.UNDECIDED:
             first = _summary(self._start_reports()) if report is None else report
             self._estimates.assume(**Measures(*first[0].tolist())._asdict())
@@ -267,12 +309,12 @@ class Auto(ThinLink):
             self._estimates.note_probe(self._probe())
         self._update_choice(since=self.steps, report_from=self.steps + 1, workers=self._estimates.measures.workers)
         self._reporter.forget_exchange()
-        rounds = self._decide(self._estimates.link)
-        if rounds is None:
-            self._begin_gradients()
+        chosen = self._decide(self._estimates.link)
+        if isinstance(chosen, Gradients):
+            self._begin_gradients(chosen)
         elif before != ExchangeMode.ROUNDS:
-            self._begin_rounds(rounds)
-        if self.choice.mode != before:
+            self._begin_rounds(chosen)
+        if (self.choice.mode, self._estimates.way) != (before, way):
             self._announce("has chosen" if before == ExchangeMode.UNDECIDED else "changes to")
 
     def _probe(self) -> LinkSpeed:
@@ -280,19 +322,24 @@ class Auto(ThinLink):
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link = LinkSpeed(*self.lane.start(self.lane.once, lambda lane: probe(lane, self.context.step_timer, enough)).take())
         may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.mode != ExchangeMode.GRADIENTS
-        if may_be_faster and self.averages_gradients and self._decide(link) is not None:
-            return probe(self.world, self.context.step_timer, enough, self.x.device)  # over the gradients' backend
+        if may_be_faster and self.averages_gradients and self._decide(link) is not Gradients.EXACT:
+            link = probe(self.world, self.context.step_timer, enough, self.x.device)  # over the gradients' backend
+            if self.world.has_nccl:  # whose ring gives a worker all of its host's link
+                return link._replace(bytes_per_second=link.bytes_per_second * 100 // load.crowding_percent)
         return link
 
-    def _begin_gradients(self) -> None:
-        self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
+    def _begin_gradients(self, way: Gradients) -> None:
+        self._take(way)
+        if self.choice.mode != ExchangeMode.GRADIENTS:
+            self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
-        self._estimates.assume(waiting=self._estimates.load.waiting(self._estimates.link, self._estimates.measures.step))
+        self._estimates.assume(waiting=self._estimates.load.waiting(self._estimates.link, self._estimates.measures.step, way))
         self._update_choice(mode=ExchangeMode.GRADIENTS, report_from=self.steps + SHORTEST_ROUND)
 
     def _begin_rounds(self, rounds: RoundSettings) -> None:
         if self.choice.mode == ExchangeMode.GRADIENTS:
+            self._take(Gradients.EXACT)
             self._broadcast_weights()
             self.restart(self.x[:1])
         self._estimates.assume(
@@ -334,7 +381,7 @@ class Auto(ThinLink):
             self._update_choice(workers=measures.workers)
         may_probe = self.settings.adapts and not self.world.elastic and self.steps >= 2 * choice.since + 4 * SHORTEST_ROUND
         may_shorten = self.period > SHORTEST_ROUND and self._estimates.seems_faster
-        if may_probe and (may_shorten or self._decide(self._estimates.optimistic_link) is None):
+        if may_probe and (may_shorten or isinstance(self._decide(self._estimates.optimistic_link), Gradients)):
             self._update_choice(probe_at=self.steps + 1)  # ever more rarely, so that the mode cannot keep changing
 
     # --- announcing --------------------------------------------------------------------------------------------------
@@ -343,7 +390,9 @@ class Auto(ThinLink):
     def _chosen(self) -> Chosen:
         rounds = RoundSettings(self.period, self.delay) if self.choice.mode == ExchangeMode.ROUNDS else None
         optimizer = type(self._optimizers[0]).__name__.lower() if self._optimizers else ""
-        return Chosen(rounds, self._timing(self._estimates.measures), optimizer, self._step_kind, bool(self._refines))
+        return Chosen(
+            rounds, self._timing(self._estimates.measures), optimizer, self._step_kind, bool(self._refines), self._estimates.way
+        )
 
     @property
     def worth(self) -> Speedup:
@@ -367,7 +416,11 @@ class Auto(ThinLink):
     @property
     def metrics(self) -> dict[str, float]:
         mode = self.choice.mode
-        rounds = RoundSettings(self.period, self.delay) if mode == ExchangeMode.ROUNDS else RoundSettings(1, 0)
+        rounds = (
+            RoundSettings(self.period, self.delay)
+            if mode == ExchangeMode.ROUNDS
+            else RoundSettings(1, int(self.late_gradients is not None))
+        )
         return super().metrics | ({} if mode == ExchangeMode.UNDECIDED else rounds._asdict())
 
     # --- results and state -------------------------------------------------------------------------------------------
@@ -384,17 +437,45 @@ class Auto(ThinLink):
         self._reports.discard()
         if self.choice.mode != ExchangeMode.GRADIENTS:
             return super().finish()
+        if self._compressing is not None:
+            self._compressing.finish()
         self._broadcast_weights()
         return self.evaluation()
 
     def settle(self) -> None:
         super().settle()
         self._reports.settle(waits=self.backlog is None, site=self.world.site)
+        if self._compressing is not None:
+            self._compressing.settle()
 
     @property
     def shared(self) -> dict[str, Tensor]:
         reports = {f"report.{name}": state for name, state in self._reports.state.items()}
-        return super().shared | reports | self._estimates.state | {"choice": self._choice}
+        gradients = {} if self._compressing is None else _of_gradients(self._compressing.shared)
+        return super().shared | reports | self._estimates.state | {"choice": self._choice} | gradients
+
+    @property
+    def local(self) -> dict[str, Tensor]:
+        return super().local | ({} if self._compressing is None else _of_gradients(self._compressing.local))
+
+    @property
+    def arrangement(self) -> dict[str, int]:
+        inner: dict[str, int] = self._compressing.arrangement if isinstance(self._compressing, HasArrangement) else {}
+        return inner | {"gradients": int(self._estimates.way), "may_compress": int(self._may_compress)}
+
+    def rearrange(self, saved: Mapping[str, int]) -> None:
+        """A run of an earlier release keeps its choices: exact gradients, or rounds."""
+        way = Gradients(saved.get("gradients", Gradients.EXACT))
+        self._allow_compression(
+            way != Gradients.EXACT or (self.settings.compresses_gradients and bool(saved.get("may_compress")))
+        )
+        self._take(way)
+        if isinstance(self._compressing, HasArrangement):
+            self._compressing.rearrange(saved)
+
+
+def _of_gradients(states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {f"gradients.{name}": state for name, state in states.items()}
 
 
 def _summary(reports: InFlight) -> Tensor:
@@ -403,8 +484,8 @@ def _summary(reports: InFlight) -> Tensor:
 
 @strategies.register
 class AutoConfig(StrategyConfig):
-    """The run measures its first steps and the link. It then takes ``thin_link`` with rounds as short as the link allows, or
-    averages gradients as ``ddp`` does."""
+    """The run measures its first steps and the link. It then averages gradients in every step if the link suits them: exactly,
+    in 16 bits, or in 2. Otherwise it takes ``thin_link`` with rounds as short as the link allows."""
 
     name: Literal["auto"] = "auto"
     runs: ClassVar = Auto
@@ -421,6 +502,9 @@ class AutoConfig(StrategyConfig):
     arrives. The workers of other runs always wait."""
     adapts: bool = True
     """Choose again if the link or the steps change for some rounds. false: keep the first choice."""
+    compresses_gradients: bool = True
+    """Average gradients in 16 or 2 bits, and perhaps a step late, if the link is too slow for exact ones. That needs up to 22
+    more bytes for each parameter. false: make rounds there."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
     offload: bool | None = None

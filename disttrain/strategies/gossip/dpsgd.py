@@ -39,11 +39,12 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.strategies.groups import check_division, needs_of_groups
+from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.needs import Need
 from disttrain.strategies.roles import Blocks, Cadence, HasBlocks
 from disttrain.strategies.rounds import Pending
 from disttrain.strategies.topology import Mixing, Topology
+from disttrain.worlds.groups import check_division
 from disttrain.worlds.world import Lane, World
 
 

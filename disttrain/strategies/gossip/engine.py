@@ -28,7 +28,6 @@ from disttrain.strategies.gossip.communication import (
     active_pairs,
     squared_length,
 )
-from disttrain.strategies.groups import Groups
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.strategies.topology import (
@@ -40,6 +39,7 @@ from disttrain.strategies.topology import (
     check_keeps_mean,
     in_sites,
 )
+from disttrain.worlds.groups import Groups
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World

@@ -8,9 +8,10 @@ from pydantic import Field
 from disttrain.compression import Compressor, Identity
 from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
-from disttrain.strategies.groups import check_division, needs_of_groups
+from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.needs import Capability, Need, needs_of_compression
+from disttrain.worlds.groups import check_division
 
 
 class Landing(NamedTuple):

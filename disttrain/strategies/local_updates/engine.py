@@ -28,12 +28,12 @@ from disttrain.compression.vector_passes import fresh_zeros, in_pieces
 from disttrain.core import random
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import share_of_ddp
-from disttrain.strategies.groups import Groups
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.roles import Blocks, Cadence, HasBlocks, steps_late, trains_on
 from disttrain.strategies.rounds import InRounds, Pending
+from disttrain.worlds.groups import Groups
 from disttrain.worlds.messages import Attendance, Floats, Header, Message, length_of
 from disttrain.worlds.world import InFlight, Lane, World
 

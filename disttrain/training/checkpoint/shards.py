@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
 from disttrain.core.parameters import as_shard, in_dtypes_of, is_sharded, shard_of
@@ -77,12 +78,14 @@ class CheckpointParts:
         }
 
     @torch.no_grad()
-    def read(self, paths: Sequence[Path], is_of_this_worker: bool) -> None:
+    def read(self, paths: Sequence[Path], is_of_this_worker: bool, adopts: bool = False) -> None:
         parts, rank = [read(path, lazily=True) for path in paths], self._site.rank
         self._attached.reshard()
         self._read_model(parts)
         self._read_optimizer(parts)
         pieces, saved = self._attached.pieces(), {name: each for part in parts for name, each in part["strategy"].items()}
+        if adopts:  # the errors of two phases are divided among the workers, and begin anew if their number changes
+            pieces = {name: each for name, each in pieces.items() if not name.startswith(SERVER_ERROR)}
         copy_into(pieces, {name: saved[name] for name in pieces if name in saved}, "strategy state", OTHER_STRATEGY)
         _, buffers = parameters_and_buffers(self._module)
         copy_into(buffers, in_dtypes_of(buffers, parts[rank % len(parts)]["buffers"]), "buffer", OTHER_MODEL)
@@ -161,7 +164,7 @@ class ShardedState(TrainingState):
         self._attached.settle()
         # The small state comes first, for it says which pieces there are.
         copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
-        self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker)
+        self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker, adopts)
         if adopts:  # the strategy takes its share of the saved workers' states, and not one worker's own
             self._strategy.adopt([self._strategy.local])
         self._kept.restore(own["kept"], self._attached.optimizer)

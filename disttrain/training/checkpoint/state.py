@@ -151,7 +151,13 @@ class TrainingState:
         before_loading(self._module, replica["model"])
         model, buffers = parameters_and_buffers(self._module)
         copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
-        copy_into(strategy.shared, snapshot.shared["strategy"], "strategy state", OTHER_STRATEGY)
+        saved = snapshot.shared["strategy"]  # what each group of workers has saved for itself, the strategy adopts below
+        copy_into(
+            {name: x for name, x in strategy.shared.items() if name in saved or not adopts},
+            saved,
+            "strategy state",
+            OTHER_STRATEGY,
+        )
         self.optimizer_state.restore(replica["optimizer"], [each["dealt_out"] for each in everybody or [own]])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(replica["counts"])

@@ -26,6 +26,7 @@ from disttrain.driver.step_gradients import OWN_GRADIENT
 from disttrain.hub.site_names import check_name
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies import LocalConfig, StrategyConfig
+from disttrain.strategies.delayed import Delayed
 from disttrain.training.integrations.fixed_sites import FixedSite
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.handshake import compare_optimizers, handshake_for_attach
@@ -50,6 +51,8 @@ class Request:
     batch_size: int | None = None
     loop_weighs_gradients: bool = False
     """Whether the loop itself scales its loss by its part of all workers' tokens."""
+    hands_over_clipping: bool = False
+    """Whether the loop leaves clipping to the driver where gradients are exchanged in the optimizer's step."""
     site_name: str | None = None
     samples: int | None = None
     tokenizer: Mapping[str, str] = field(default_factory=dict)
@@ -86,7 +89,8 @@ def begin_among(
         strategy = config.build()
         is_in_ddp = isinstance(model, DistributedDataParallel)
         strategy.context.may_average_gradients = is_in_ddp and not model.static_graph  # which averages before anything is known
-        if strategy.reduces_gradients and not (is_in_ddp or world.elastic or part is not None):
+        is_in_step = world.elastic or part is not None or isinstance(strategy, Delayed)
+        if strategy.reduces_gradients and not (is_in_ddp or is_in_step):
             raise ValueError("it exchanges gradients in backward, which needs the model in torch's DistributedDataParallel")
         if config.buffers == "recalibrate":
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
@@ -100,7 +104,7 @@ def begin_among(
             attached = (ShardedSite if world.elastic else FixedSite)(model, strategy, part, world, seed)
         compare_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if attached.averages_gradients_in_step and logs_for_host(world):
+    if attached.averages_gradients_in_step and not request.hands_over_clipping and logs_for_host(world):
         logger.info(OWN_GRADIENT)
     pace = str({step: list(counts) for step, counts in given_pace(request.pace)} or request.pace)
     everybody = _exchange_sizes(world, {"pace": pace, "batch": request.batch_size, "samples": request.samples})

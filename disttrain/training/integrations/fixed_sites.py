@@ -12,6 +12,7 @@ from disttrain.driver.model_state.copies import averages_of
 from disttrain.driver.roll_call import RollCall
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.base import ShardedBase
+from disttrain.driver.sharded.hybrid import keep_replicas_apart
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import counted_steps
@@ -66,6 +67,8 @@ class FixedSite(FixedWorker, ShardedSite):
         super().__init__(module, strategy, part, world, seed)
         self._compares_starts = True
         self._roll = RollCall(world, compares=False)
+        if part.model.holders.mesh.ndim > 1:
+            keep_replicas_apart(module, world.device, self._ends)
 
     # --- a step ------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,7 @@
-"""Starts a strategy on a model that ``fully_shard`` has divided, in a run without ``join``. Each device mesh is one worker."""
+"""Starts a strategy on a model that ``fully_shard`` has divided, in a run without ``join``.
+
+Each device mesh is one worker, and so is each replica of a hybrid mesh.
+"""
 
 import socket
 from collections.abc import Sequence
@@ -12,6 +15,7 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device, is_sharded, reshard
 from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
+from disttrain.driver.sharded.model import own_row
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.training.integrations.beginning import Request, begin_among, check_sharded, part_of
 from disttrain.training.integrations.fixed_sites import FixedWorker, PlainFSDP
@@ -26,8 +30,8 @@ from disttrain.worlds.site_world import SiteWorld
 from disttrain.worlds.traffic import Traffic
 
 A_MESH_FOR_EACH = (
-    'give each site a mesh of its own, by fully_shard(model, mesh=mesh["shard"]) with '
-    'mesh = init_device_mesh(device, (sites, per_site), mesh_dim_names=("site", "shard"))'
+    "shard inside each host, by fully_shard(model, mesh=mesh) with "
+    'mesh = init_device_mesh(device, (hosts, per_host), mesh_dim_names=("replicate", "shard"))'
 )
 TRAINERS_JOIN = "start a Trainer in each site, with join=LINE"
 
@@ -37,6 +41,15 @@ def refuse_one_mesh(config: StrategyConfig, num_processes: int, cure: str) -> No
     if num_processes > 1 and not isinstance(config, DDPConfig):
         raise UserError(f"the model is sharded over all {num_processes} processes, so they are one worker, and {config.name} has "
                         f'nobody to exchange with: {cure}. For plain FSDP, take the strategy "ddp"')  # fmt: skip
+
+
+def refuse_several_models(config: StrategyConfig, is_hybrid: bool = True) -> None:
+    """Raises a UserError unless all replicas in one Trainer's processes stay equal, and torch's checkpoints know of them."""
+    if not is_hybrid:
+        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: take a hybrid mesh, or {TRAINERS_JOIN}")
+    if not config.build().replicated:
+        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model, and under {config.name} each host has "
+                        f"its own: take econtrol, or {TRAINERS_JOIN}")  # fmt: skip
 
 
 def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, in_a_trainer: bool) -> Account:
@@ -50,11 +63,15 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     meshes, config = _meshes(everybody, module, request), request.strategy
     is_one_worker = len(set(meshes)) == 1
     if is_one_worker:
-        cure = TRAINERS_JOIN if in_a_trainer else f"{A_MESH_FOR_EACH}; or start each site by itself, with join=LINE"
+        cure = (
+            f"take a hybrid mesh, or {TRAINERS_JOIN}"
+            if in_a_trainer
+            else f"{A_MESH_FOR_EACH}; or start each site by itself, with join=LINE"
+        )
         refuse_one_mesh(config, everybody.size, cure)
         handshake_for_attach(everybody, optimizers[-1], config, request.steps, request.seed)
     elif in_a_trainer:
-        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: {TRAINERS_JOIN}")
+        refuse_several_models(config, is_hybrid=_mesh_of(module).size() == everybody.size)
     if config.buffers == "recalibrate":
         raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
     groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
@@ -74,16 +91,19 @@ def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[
 
     The exchange pairs with the handshake of a process that has a whole model, so that mistake raises an error and does not hang.
     """
-    sharded: Any = next(filter(is_sharded, module.parameters()), None)
-    own = None if sharded is None else sharded.device_mesh.mesh.tolist()
+    mesh = _mesh_of(module)
+    own = None if mesh is None else own_row(mesh)
     introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
     meshes = [each.get("mesh") for each in introductions]
     if None in meshes:
         raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "
                         "processes. A mesh may have a single one")  # fmt: skip
-    if any(isinstance(mesh[0], list) for mesh in meshes if mesh):
-        raise UserError(f"the model's mesh has several dimensions, as in hybrid sharding: {A_MESH_FOR_EACH}")
     return [tuple(mesh or ()) for mesh in meshes]
+
+
+def _mesh_of(module: nn.Module) -> Any:
+    sharded: Any = next(filter(is_sharded, module.parameters()), None)
+    return None if sharded is None else sharded.device_mesh
 
 
 def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: SiteWorld) -> Account:

@@ -1,5 +1,6 @@
 """Helpers for a Trainer whose model FSDP2 has sharded. All processes of a site must make the same calls."""
 
+import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
@@ -7,11 +8,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import gathered, is_sharded, shard_of, sharded_parts
+from disttrain.core.log import logger
+from disttrain.core.parameters import exchange_device, gathered, is_sharded, shard_of, sharded_parts
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.optimizers.several import members_of
 from disttrain.optim import OptimizerConfig
+from disttrain.strategies import StrategyConfig
+from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.process.start import first_rank_here
 
 
 def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
@@ -24,6 +31,34 @@ def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContex
         return prepared
 
     return wrapped(accelerator, "prepare", prepare_and_build)
+
+
+@contextmanager
+def sharding_inside_hosts(accelerator: Any, config: StrategyConfig) -> Iterator[None]:
+    """Context in which Accelerate shards a model inside each host, by a hybrid mesh, unless it has been given a mesh.
+
+    All processes must enter it. Raises a UserError if they are on one host, where the strategy has nobody to exchange with.
+    """
+    if getattr(accelerator, "torch_device_mesh", None) is not None:
+        yield
+        return
+    from torch.distributed import fsdp  # takes a second
+    from torch.distributed.device_mesh import init_device_mesh
+
+    prepare_gloo()
+    everybody = TorchWorld(device=exchange_device(accelerator.device))
+    hosts = everybody.exchange_metadata({"host": socket.gethostname(), "node": first_rank_here()})
+    everybody.note_hosts([(each["host"], each["node"]) for each in hosts])
+    if not everybody.hosts.are_several:
+        refuse_one_mesh(config, everybody.size, f"start it on several hosts, or {TRAINERS_JOIN}")
+    size = everybody.hosts.group_size
+    mesh = init_device_mesh(accelerator.device.type, (everybody.size // size, size), mesh_dim_names=("replicate", "shard"))
+    if accelerator.is_local_main_process:
+        logger.info(f"the model is sharded over {size} process{'es' * (size > 1)} inside a host, and not over all hosts")
+    with wrapped(
+        fsdp, "fully_shard", lambda shard, *args, **kwargs: shard(*args, **kwargs | {"mesh": kwargs.get("mesh") or mesh})
+    ):
+        yield
 
 
 @contextmanager

@@ -5,7 +5,8 @@ Optimizers that treat a matrix as a whole (Muon, SOAP …) get N instances, each
 """
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -14,10 +15,12 @@ from torch.optim import Optimizer
 
 from disttrain.driver.ddp.switches import shares_buffers
 from disttrain.driver.model_state.buffer_broadcast import BufferWatch, places_of_buffers
+from disttrain.driver.step_gradients import norm_of_the_mean
 from disttrain.federated.work import CLIPPING_EPSILON
+from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.roles import LateGradients, delays_gradients, late_gradients_of, rounds_of
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 
@@ -65,6 +68,19 @@ class Engine:
         elif self.strategy.lockstep and self.world.size > 1:
             self._buffers.warn_of_unshared_changes(self.steps)
 
+    @contextmanager
+    def trying(self) -> Iterator[None]:
+        """Context for a step's passes. If means come a step late, the rows have their trial steps in it."""
+        if (late := late_gradients_of(self.strategy)) is None:
+            yield
+            return
+        common = self.replicas.x.clone()
+        self.replicas.x.add_(late.trial)
+        try:
+            yield
+        finally:
+            self.replicas.x.copy_(common)
+
     @torch.no_grad()
     def step(self, gradients: Tensor, skipping: Collection[int] = ()) -> None:
         """Makes one step of all workers with their own gradients ``[N, d]``, which may be overwritten.
@@ -74,12 +90,17 @@ class Engine:
         """
         self.steps += 1
         gradients[list(skipping)] = 0
+        late = late_gradients_of(self.strategy)
+        common = None if late is None else self.replicas.x.clone()
+        own_norms = None if late is None else self._norms(gradients)  # before they are weighted
         gradients = self._reduce(gradients)
         self.gradient_norms = self._clip(gradients)
         finite = (self.gradient_norms < float("inf")).cpu().expand(len(self.replicas))
         proceed = self.strategy.before_step()
         moves = finite if proceed else torch.zeros_like(finite)
         self.optimizer.step(gradients, moves, skipping)
+        if late is not None and common is not None and own_norms is not None:
+            self.optimizer.write_trial_steps(common, late, self._clipping_factors(own_norms))
         self.non_finite = torch.where(moves, 0, self.non_finite + 1)
         if proceed:
             self.strategy.after_step()
@@ -124,11 +145,19 @@ class Engine:
 
     def _clip(self, gradients: Tensor) -> Tensor:
         """Scales gradients ``[R, d]`` in place, and returns their norms ``[R]`` before that; torch's formula, row by row."""
-        by_unit = [torch.linalg.vector_norm(unit.flat(gradients), dim=1) for unit in self.optimizer.units]
-        norms: Tensor = torch.linalg.vector_norm(torch.stack(by_unit, dim=1), dim=1)
+        norms = norm_of_the_mean(self.strategy, gradients) if delays_gradients(self.strategy) else self._norms(gradients)
         if self._clip_norm is not None:
-            gradients *= (self._clip_norm / (norms + CLIPPING_EPSILON)).clamp(max=1.0)[:, None]
+            gradients *= self._clipping_factors(norms)[:, None]
         return norms
+
+    def _norms(self, gradients: Tensor) -> Tensor:
+        by_unit = [torch.linalg.vector_norm(unit.flat(gradients), dim=1) for unit in self.optimizer.units]
+        return torch.linalg.vector_norm(torch.stack(by_unit, dim=1), dim=1)
+
+    def _clipping_factors(self, norms: Tensor) -> Tensor:
+        return (
+            torch.ones_like(norms) if self._clip_norm is None else (self._clip_norm / (norms + CLIPPING_EPSILON)).clamp(max=1.0)
+        )
 
 
 class RowOptimizer:
@@ -178,6 +207,15 @@ class RowOptimizer:
             self._step_all(self._stacked, gradients)
         self.updates += counted
         self.seconds += time.perf_counter() - start
+
+    def write_trial_steps(self, before: Tensor, late: LateGradients, factors: Tensor) -> None:
+        """Computes each worker's trial step after a step from ``before [N, d]``. ``factors [N]`` clip the own gradients."""
+        vectors = before, late.own * factors[:, None], late.trial
+        for row, optimizer in enumerate(self.instances):
+            rows = slice(None) if self._stacked else row
+            parameters = self._parameters if self._stacked else dict(self._replicas.module(row).named_parameters())
+            views = {parameters[unit.name]: [unit.of(each[rows]) for each in vectors] for unit in self.units}
+            write_trial_steps(optimizer, {p: TrialPlace(x, g, 1.0, step) for p, (x, g, step) in views.items()})
 
     def step_alone(self, row: int, update: int, warm_up: float) -> None:
         if self._stacked is not None:

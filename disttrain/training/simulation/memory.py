@@ -52,7 +52,7 @@ def forecast(
     ``activation_bytes`` is the result of :func:`activation_bytes` for one worker's whole batch.
     """
     flat, strategy = FlatParameters(copy_sharing_base(module)), build_strategy()
-    few = rounds_of(strategy).group_size
+    few = getattr(strategy.config, "group_size", None) or rounds_of(strategy).group_size
     strategy.begin(flat.x.repeat(few, 1), flat.layout, StackedWorld(few))
     strategy.settle()
     own = activation_bytes + flat.x.nbytes  # a chunk's gradients exist twice until they are copied into place

@@ -203,14 +203,15 @@ class Simulation(InProcessRun):
         """Makes one step of all workers. Raises :class:`Diverged` if a worker's gradients stay non-finite."""
         self._engine.share_buffers()
         row = self._balancer.row
-        if row.is_even and not row.skipping:
-            losses, tokens = self._even_losses()
-            self._losses += losses.cpu()
-            self._weights += 1
-        else:
-            losses, weights, tokens = self._uneven.compute(self._gradients)
-            self._losses += losses.cpu() * weights
-            self._weights += weights
+        with self._engine.trying():
+            if row.is_even and not row.skipping:
+                losses, tokens = self._even_losses()
+                self._losses += losses.cpu()
+                self._weights += 1
+            else:
+                losses, weights, tokens = self._uneven.compute(self._gradients)
+                self._losses += losses.cpu() * weights
+                self._weights += weights
         self._engine.step(self._replicas.g, row.skipping)
         self._balancer.prepare()
         stuck = self._engine.non_finite >= MOST_NON_FINITE

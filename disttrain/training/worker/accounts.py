@@ -179,6 +179,7 @@ class Account:
             "seconds": self.clock.seconds,
             "payload_bytes": traffic.payload_bytes,
             "wire_bytes": traffic.wire_bytes,
+            **({"host_bytes": traffic.host_bytes} if traffic.spans_hosts else {}),
             "exposed_seconds": traffic.exposed_seconds,
             **self.interface.counts(),
         }

@@ -141,6 +141,7 @@ class Checkpoints:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
         world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared))
         try:
+            self._attached.rearrange(snapshot.own.get("driver", {}))
             self.state.load(self._store, step, snapshot, adopts=not keeps_its_own(snapshot, settings, strategy, world.size))
             for adjust in snapshot.own.get("adjustments", ()):  # left by the migration of an earlier release's checkpoint
                 adjust(self._attached)

@@ -23,7 +23,7 @@ from disttrain.training.config.yaml import dotted, leaves
 from disttrain.worlds import ElasticWorld, TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences, refuse_other_versions
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.start import choose_device, start_cpu, start_world
+from disttrain.worlds.process.start import choose_device, first_rank_here, start_cpu, start_world
 from disttrain.worlds.process.waiting import WaitWatch
 
 HOST_SETTINGS = (
@@ -84,7 +84,7 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
     directory = config.run.directory or ""
     if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
         directory = str(unused_directory(str(config.run.name)))
-    everybody = introduce(world, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
+    everybody = introduce(world, info.local_rank, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
     try:
         refuse_other_settings(world, config)
         world.debug = launch.debug  # only now, because it adds messages
@@ -168,11 +168,17 @@ def refuse_other_length(world: World, num_samples: int | None) -> None:
     refuse_differences(world, "data", length, cure)
 
 
-def introduce(world: World, **metadata: Any) -> list[dict[str, Any]]:
-    """Returns every worker's host name and ``metadata``. From now on, a worker that waits long logs for whom it waits."""
-    everybody = world.exchange_metadata({"host": socket.gethostname()} | metadata)
-    if isinstance(world, TorchWorld) and world.size > 1 and not world.elastic:
-        WaitWatch(world, [each["host"] for each in everybody])
+def introduce(world: World, local_rank: int | None = None, **metadata: Any) -> list[dict[str, Any]]:
+    """Returns every worker's host name and ``metadata``.
+
+    From now on, the world knows its hosts, and a worker that waits long logs for whom it waits.
+    """
+    metadata = {"host": socket.gethostname()} | metadata
+    if not isinstance(world, TorchWorld) or world.size == 1 or world.elastic:
+        return world.exchange_metadata(metadata)
+    everybody = world.exchange_metadata(metadata | {"node": first_rank_here(local_rank)})
+    world.note_hosts([(each["host"], each.get("node")) for each in everybody])
+    WaitWatch(world, [each["host"] for each in everybody])
     return everybody
 
 

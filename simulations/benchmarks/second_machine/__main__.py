@@ -9,6 +9,12 @@ rates   The best learning rate of a pair, as a multiple of one machine's.
 sizes   The share at 0.03 bits for three widths.
 real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
 
+With gradients in few bits and DDP's own recipe, on a link that carries them:
+
+gradients  The share with 2 bits, with 2 bits a step late, and with 1 bit.
+rules      The same for econtrol and ef21.
+eight      The same for eight workers.
+
 Workers are simulated, and times follow from bytes. Every method is tuned on one seed, and measured on three others. methods.py
 has the candidates, and docs/explanations/second_machine.md the results.
 

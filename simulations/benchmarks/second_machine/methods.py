@@ -87,4 +87,12 @@ def auto(case: Case, budget: float) -> list[Training]:
     return [candidate(case, "name=auto", 0.25 if drifts else 1.0, budget)]
 
 
+def plain(case: Case, machines: int) -> list[Training]:
+    """The plain optimizer, on one machine or under DDP. Compressed gradients add nothing that would help these too."""
+    return without_a_network(case, machines)[:1]
+
+
+TWO_BITS = "name=compressed compressor.name=row_column"
+GRADIENTS = {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1", "1 bit": f"{TWO_BITS} compressor.bits=1"}
+RULES = {"`econtrol`": "name=econtrol", "`ef21`": "name=ef21"}
 RIVALS = {"Streaming DiLoCo": streaming_diloco, "SparseLoCo": sparse_loco}

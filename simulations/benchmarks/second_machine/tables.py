@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
-from simulations.benchmarks.second_machine.methods import RIVALS, THIN, THINNEST, WIDE, Method
+from simulations.benchmarks.second_machine.methods import GRADIENTS, RIVALS, RULES, THIN, THINNEST, TWO_BITS, WIDE, Method
 from simulations.benchmarks.second_machine.study import NotMeasured, Study
-from simulations.benchmarks.second_machine.tasks import CASES, GROWING, REAL, Case
+from simulations.benchmarks.second_machine.tasks import CASES, GROWING, OF_EIGHT, REAL, Case
 from simulations.benchmarks.second_machine.training import Training, train
 from simulations.shared.gain import share_with_range
 from simulations.shared.tables import markdown
@@ -70,6 +70,21 @@ def speed(budget: float, study: Study, case: Case) -> str:
     return f"{measured:.2f} ({guess}{by_auto.speedup:.2f}, {by_plan.speedup:.2f})"
 
 
+def share_of_gradients(strategy: str, workers: int, study: Study, case: Case) -> str:
+    """The strategy has the rate that is best for DDP, and is not tuned."""
+    alone, ddp = (study.tuned(methods.plain(case, machines)) for machines in (1, workers))
+    compared = alone, ddp, ddp._replace(strategy=strategy, workers=workers)
+    return share_with_range(*([each.loss for each in study.repeated(training)] for training in compared))
+
+
+def of_gradients(strategies: Mapping[str, str], workers: int = 2) -> dict[str, Cell]:
+    baselines = {"loss alone": 1, "DDP": workers}
+    return {
+        **{head: partial(loss, partial(methods.plain, machines=machines)) for head, machines in baselines.items()},
+        **{head: partial(share_of_gradients, strategy, workers) for head, strategy in strategies.items()},
+    }
+
+
 def at(budget: float) -> str:
     return f"at {budget:g} bit{'s' * (budget != 1)}"
 
@@ -100,6 +115,9 @@ TABLES = {
     "rates": Table(CASES, RATES),
     "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
     "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
+    "gradients": Table(CASES, of_gradients(GRADIENTS)),
+    "rules": Table(CASES[:1], of_gradients(RULES)),
+    "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),
 }
 
 

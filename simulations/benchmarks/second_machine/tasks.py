@@ -37,6 +37,7 @@ TASKS = {
     "scratch": from_scratch(64),
     "scratch128": from_scratch(128),
     "scratch256": from_scratch(256),
+    "short": from_scratch(64)._replace(steps=500),
     "all": Task("fine-tuning", small_pythia.settings(), steps=256, samples=8, validation_samples=768),
     "lora": Task("LoRA", small_pythia.settings(rank=8), steps=256, samples=8, validation_samples=768),
     "smollm": Task("SmolLM2", (f'data.paths=["{FUNCTIONS}"]',), steps=48, samples=2, validation_samples=96, config=TEMPLATE),
@@ -79,3 +80,4 @@ CASES = (
 PICTURED = CASES[0]
 GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 4e-3, tuned_on="scratch128"))
 REAL = Case("smollm", "adamw", 8e-4)
+OF_EIGHT = Case("short", "muon", 8e-3)

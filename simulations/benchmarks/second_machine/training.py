@@ -9,12 +9,13 @@ from torch import Tensor
 
 from disttrain.core.parameters import training_mode
 from disttrain.core.quantities import PAYLOAD_SHARE
+from disttrain.strategies import CompressedConfig
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
 from disttrain.training.config import RunConfig, load_config
 from simulations.benchmarks.second_machine.tasks import PICTURED, TASKS, Case
 from simulations.shared.learning_rates import TUNING_SEED
-from simulations.shared.side_by_side import SideBySide
+from simulations.shared.side_by_side import OneExchange, SideBySide
 
 POINTS = 8
 VALIDATED_AT_ONCE = 8
@@ -89,7 +90,8 @@ def train(training: Training, compiles: bool = False) -> Outcome:
 
 def _train(training: Training, compiles: bool) -> Outcome:
     start, config = time.process_time(), training.config()
-    rows = SideBySide(config, [config.strategy], training.workers)
+    is_compressed = isinstance(config.strategy, CompressedConfig)
+    rows = OneExchange(config, training.workers) if is_compressed else SideBySide(config, [config.strategy], training.workers)
     if compiles:
         rows.compile()
     (strategy,) = rows.running

@@ -34,7 +34,13 @@ def test_every_usual_row_has_the_loss_and_the_bytes_of_a_simulation_with_its_con
             assert re.search(rf"^{name} +{row['rate']:.3g} +{row['loss']:.4f} ", result.output, re.MULTILINE)
     assert (result.rows["alone"]["share"], result.rows["ddp"]["share"]) == (0, 1)
     assert result.rows["average_once"]["sent_bytes"] == pytest.approx(result.rows["ddp"]["sent_bytes"] / 24, rel=0.05)
-    assert "on this link, auto takes rounds of 8 steps" in result.output
+    assert "on this link, auto takes gradients in every step" in result.output
+
+
+@pytest.mark.parametrize(("link", "choice"), [("20kbit", "rounds of 8 steps"), ("130kbit", "gradients in every step, applied a")])
+def test_a_note_tells_what_auto_takes(compared, link, choice):
+    output = compared("--keep-rate", "--row", "auto", "--link", link, "--step-time", "50ms").output
+    assert f"on this link, auto takes {choice}" in " ".join(output.split())
 
 
 def test_one_worker_is_validated_on_the_samples_of_the_others(compared):

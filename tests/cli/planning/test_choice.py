@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
-from disttrain.cli.planning.command import advice, better_row
+from disttrain.cli.planning.command import advice, better_row, learning_rate
 from disttrain.cli.planning.prediction import Link, rehearse
 from disttrain.compression import PowerSGD
 from disttrain.core.parameters import Layout, Unit
@@ -29,16 +29,18 @@ def situation(budget, speeds=(1, 1), layout=SMALL, steps=2_000):
 
 
 def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():
-    situations = [situation(budget) for budget in (5_000, 32, 0.13, 0.03, 0.002)]
-    names = [advice(each)["take"].removeprefix("strategy.name=").split()[0] for each in situations]
-    assert names == ["ddp", "thin_link", "thin_link", "thin_link", "one"]
+    situations = [situation(budget) for budget in (5_000, 150, 32, 4, 0.13, 0.03, 0.002)]
+    taken = [advice(each)["take"].replace("strategy.", "").removeprefix("name=").split(" period")[0] for each in situations]
+    coded = "compressed compressor.name=row_column"
+    assert taken == ["ddp", "ddp_cast", coded, f"{coded} delay=1", "thin_link", "thin_link", "one machine alone"]
+    assert ["recipe stays as it is" in learning_rate(each) for each in situations] == [True] * 4 + [False] * 3
     sent = [forecast_of_auto(each).wire_bytes for each in situations]
     assert sent == sorted(sent, reverse=True)
 
 
 @pytest.mark.parametrize("budget", [0.005, 0.03, 32])
 def test_rounds_hide_the_link_at_any_budget(budget):
-    alone, ddp, _, rounds = forecasts(situation(budget))
+    alone, ddp, *_, rounds = forecasts(situation(budget))
     assert (alone.step_seconds, alone.speedup) == (2 * STEP, 1)
     assert ddp.step_seconds == pytest.approx(STEP * (1 + 32 / budget))
     assert rounds.waiting < 0.02
@@ -47,7 +49,8 @@ def test_rounds_hide_the_link_at_any_budget(budget):
 
 def test_billions_of_parameters_need_no_memory():
     """Their vector would take 32 GB."""
-    _, ddp, cast, rounds = forecasts(situation(0.13, layout=HUGE))
+    _, ddp, cast, coded, late, rounds = forecasts(situation(0.13, layout=HUGE))
+    assert all(2 < 8 * each.wire_bytes / HUGE.numel < 2.1 for each in (coded, late))
     assert (ddp.wire_bytes, cast.wire_bytes) == pytest.approx((4 * HUGE.numel, 2 * HUGE.numel), rel=1e-3)
     assert rounds.wire_bytes * rounds.strategy.period == pytest.approx(HUGE.numel / 8 * (1 + 32 / 1024), rel=0.01)
 
@@ -68,9 +71,9 @@ def test_what_hardly_beats_one_machine_is_not_advised():
 
 
 def test_a_row_that_beats_autos_choice_is_named():
-    short, thin, alone = situation(100, steps=8), situation(0.1), situation(100, speeds=(1,))
+    short, thin, alone = situation(2.2, steps=8), situation(0.1), situation(100, speeds=(1,))
     assert "thin_link" in advice(short)["auto"]
-    assert better_row(short, forecasts(short)).startswith("ddp_cast, which may learn faster")
+    assert better_row(short, forecasts(short)).startswith("compressed compressor.name=row_column delay=1, which may learn faster")
     assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""
 
 

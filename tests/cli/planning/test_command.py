@@ -41,7 +41,7 @@ def test_a_plan_has_the_bytes_and_the_waiting_of_every_layer(capsys, tmp_path):
     found = re.findall(r"^(ddp|ef21|econtrol|co2|dpsgd) +[\d.]+ ms +(\d+)% +([\d.]+) kB", output, re.MULTILINE)
     waiting, sent = ({name: float(cells[place]) for name, *cells in found} for place in (0, 1))
     ratios = {name: each / sent["ddp"] for name, each in sent.items()}
-    assert ratios == pytest.approx({"ddp": 1, "ef21": 1 / 4, "econtrol": 1 / 4, "co2": 1 / 12, "dpsgd": 1}, rel=0.05)
+    assert ratios == pytest.approx({"ddp": 1, "ef21": 3.6 / 32, "econtrol": 2.6 / 32, "co2": 1 / 12, "dpsgd": 1}, rel=0.05)
     assert 0 == waiting["co2"] < waiting["dpsgd"] < waiting["ddp"]
 
 

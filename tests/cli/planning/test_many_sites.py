@@ -15,7 +15,7 @@ def said(capsys):
         plan(
             load_config_or_model(str(CONFIG), ["training.batch_size=64", "training.steps=2000"], "1s"),
             workers,
-            "5mbit",
+            "1mbit",
             None,
             "1s",
         )

@@ -8,6 +8,7 @@ import torch
 from disttrain.cli import main
 from disttrain.cli.planning import choice
 from disttrain.strategies import AutoConfig
+from disttrain.strategies.auto.gradients import CONFIGS
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from disttrain.training.config import load_config
 from disttrain.training.simulation.engine import Engine
@@ -39,7 +40,7 @@ def taken_by_auto(module, workers, **settings):
         engine.step(torch.ones_like(replicas.x))
     words = re.search(r"auto has chosen (.*) \(a step", told[0])[1]
     if strategy.gradients_due:
-        return {"name": "ddp"}, words
+        return dict(CONFIGS[strategy.arrangement["gradients"]]), words
     return {"name": "thin_link", "period": strategy.period, "fragments": len(strategy.fragments), "delay": strategy.delay}, words
 
 
@@ -66,4 +67,5 @@ def test_plan_names_what_auto_takes_at_any_budget(capsys, monkeypatch, config_fi
             assert {key: getattr(strategy, key) for key in settings} == settings, f"at {budget:.3g} bits"
             advised.add(strategy.name)
         assert lines["auto"] == f"would take {words}", f"at {budget:.3g} bits"
-    assert advised == ({"thin_link"} if latency == "30ms" else {"thin_link", "ddp"}), "gradients cannot bear that latency"
+    undelayed = set() if latency == "30ms" else {"ddp", "ddp_cast"}  # they cannot bear that latency
+    assert advised == {"thin_link", "compressed"} | undelayed

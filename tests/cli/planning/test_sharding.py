@@ -59,12 +59,14 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
     assert "weights 102.0 kB, gradients 102.0 kB, optimizer 204.0 kB" in sharded
 
 
-def test_sharded_workers_are_advised_rounds_on_any_link(capsys):
+@pytest.mark.parametrize(("link", "name"), [("100gbit", "ddp_cast"), ("2mbit", "compressed"), ("20kbit", "thin_link")])
+def test_sharded_workers_are_never_advised_ddp_and_auto_gives_them_rounds(capsys, link, name):
     settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
-    plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, None, 2)
+    plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, link, None, "1s", None, None, 2)
     said = " ".join(capsys.readouterr().out.split())
-    assert "take strategy.name=thin_link" in said
-    assert "ddp" not in said
+    assert f"take strategy.name={name} " in said
+    assert "auto would take thin_link" in said
+    assert " ddp " not in said
 
 
 def test_copies_in_16_bits_are_counted_for_one_block_and_not_divided_with_the_samples():

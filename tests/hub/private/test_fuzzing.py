@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.coordinator_mean import can_average, codec_spec_for
+from disttrain.compression.coordinator_mean import VectorRun, can_average, codec_spec_for
 from disttrain.core.errors import UserError
 from disttrain.hub.private import keys
 from disttrain.hub.private.invitations import read_key
@@ -164,7 +164,7 @@ def test_one_sites_head_neither_spoils_a_record_nor_ends_the_run(data):
 @given(data=st.data())
 def test_a_recipe_must_describe_its_payload(name, data):
     compressor = Compressor.model_validate({"name": name})
-    sound, size = codec_spec_for(compressor, [300, 300], torch.float32), 2 * compressor.payload_bytes(300)
+    sound, size = codec_spec_for(compressor, [VectorRun(2, 300)], torch.float32), 2 * compressor.payload_bytes(300)
     assert can_average(sound, size)
     with suppress(Refused):
         if can_average(recipe := CodecSpec.decode(data.draw(mutated(sound.model_dump_json().encode()))), size):

@@ -12,6 +12,7 @@ from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
 from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
 from disttrain.strategies.auto import measuring
+from disttrain.strategies.auto.gradients import SAME_RECIPE
 from disttrain.strategies.auto.strategy import FIRST_STEPS, ExchangeMode
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
@@ -48,8 +49,8 @@ class Pair:
         self.strategy.context.may_average_gradients = gradients
         self.engine = Engine(self.replicas, self.strategy, self.world, optimizer)
 
-    def _send(self, payload_bytes, wire_bytes):
-        Traffic.add(self.world.traffic, payload_bytes, wire_bytes)
+    def _send(self, payload_bytes, wire_bytes, host_bytes=None):
+        Traffic.add(self.world.traffic, payload_bytes, wire_bytes, host_bytes)
         seconds = 8 * max(wire_bytes - self.burst_bytes, wire_bytes / 10) / (self.budget * PARAMETERS / STEP_SECONDS)
         self.seconds += seconds
         self.world.traffic.expose(seconds)
@@ -72,7 +73,7 @@ def pair():
     return Pair
 
 
-@pytest.mark.parametrize("budget", [0.005, 0.015, 0.03, 0.13, 1, 32])
+@pytest.mark.parametrize("budget", [0.005, 0.015, 0.03, 0.13, 1, 2])
 def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     run = pair(budget).train(FIRST_STEPS)
     period, delay = run.rounds
@@ -108,7 +109,7 @@ def test_it_says_once_which_learning_rate_suits_its_rounds(pair):
     rule = "the best learning rate for 2 workers is about 2 times that of one machine in fine-tuning, and 0.5 times from scratch"
     assert advice(pair(0.13)) == [rule]
     assert advice(pair(0.13, optimizer=lambda module: torch.optim.SGD(module.parameters(), lr=0.01))) == []
-    assert advice(pair(1e6)) == [], "it averages gradients"
+    assert advice(pair(1e6)) == [SAME_RECIPE]
 
 
 @pytest.mark.parametrize(("workers", "lines"), [(4, 0), (24, 1)])

@@ -257,6 +257,7 @@ def test_difference_names_what_changed(load):
     assert difference(values(old), values(new)) == [
         ("strategy.name", "ddp", "ddp_cast"),
         ("training.steps", 1500, 9),
+        ("strategy.delay", None, 0),
         ("strategy.dtype", None, "bf16"),
     ]
 

@@ -203,7 +203,7 @@ def test_a_sharded_trainer_resumes_bitwise_and_saves_its_result(launched, tmp_pa
 
 def without_a_line(folder, shards):
     let_accelerate_shard_on_cpus()
-    with pytest.raises(UserError, match=r"auto has nobody to exchange with.*join=LINE"):
+    with pytest.raises(UserError, match=r"under auto each host has its own.*join=LINE"):
         disttrain.attach(trainer(folder, STEPS, fsdp=True), strategy="auto")
     return trainers_in_turn(folder, shards, [None, None], MuonConfig(), "FULL_STATE_DICT")
 

@@ -4,6 +4,7 @@ A callback receives an event for every step. But there is none for DDP, for an e
 for one that is saved on SIGTERM. So a few of the trainer's methods are also wrapped while it trains.
 """
 
+import math
 import secrets
 from collections.abc import Callable, Sized
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -21,15 +22,17 @@ from transformers import TrainerCallback
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
+from disttrain.core.parameters import sharded_parts
 from disttrain.core.wrapping import replaced, wrap, wrapped
 from disttrain.optim import OptimizerConfig
+from disttrain.strategies import DDPConfig
 from disttrain.training.integrations import worker_files
 from disttrain.training.integrations.attach import SHARDED, begin, connect
 from disttrain.training.integrations.beginning import Request
 from disttrain.training.integrations.first_broadcast import without_broadcast
 from disttrain.training.integrations.handle import Handle
-from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
-from disttrain.training.integrations.sharded_trainers import built_on_shards
+from disttrain.training.integrations.meshes import refuse_several_models
+from disttrain.training.integrations.sharded_trainers import built_on_shards, sharding_inside_hosts
 from disttrain.training.integrations.site import AttachedSite
 from disttrain.training.integrations.site_seeds import seed_of, vary_sample_order
 from disttrain.training.integrations.trainers import HostedTraining
@@ -96,6 +99,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             with (
                 without_broadcast(trainer.accelerator),
                 building,
+                self._sharding(),
                 wrapped(trainer, "get_train_dataloader", self._get_loader),
                 wrapped(trainer, "_load_optimizer_and_scheduler", self._load_optimizer),
             ):
@@ -105,6 +109,13 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             if self._site is not None:
                 self._site.leave()
                 self._site = None
+
+    def _sharding(self) -> AbstractContextManager[None]:
+        """Returns the context in which the trainer shards its model. Only ``ddp`` shards over all hosts, as plain FSDP."""
+        trainer, request = self._trainer, self._request
+        if not _exchanges_between_shards(trainer, request) or sharded_parts(trainer.model):
+            return nullcontext()
+        return sharding_inside_hosts(trainer.accelerator, request.strategy)
 
     def _entered(self) -> AttachedSite | None:
         """Returns this site of an elastic run, and enters the run at the first call, which may come before training."""
@@ -194,6 +205,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             seed=request.seed or args.seed,
             scaler=trainer.accelerator.scaler,
             batch_size=request.batch_size or processes * trainer._train_batch_size * args.gradient_accumulation_steps,
+            hands_over_clipping=self._site is None,
             loop_weighs_gradients=request.strategy.build().replicated and _counts_all_tokens(trainer),
         )
 
@@ -220,6 +232,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         }
         for name, wrapper in wrappers.items():
             training.undo.enter_context(wrapped(trainer, name, wrapper))
+        if self._site is None:
+            training.undo.enter_context(wrapped(trainer.accelerator, "clip_grad_norm_", self._clip))
         if training.world.size > 1 and not training.attached.strategy.replicated:
             training.undo.enter_context(wrapped(trainer.accelerator, "gather", self._gather))
 
@@ -250,6 +264,12 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             self._follow_the_run(self._site, state, control)
         if state.global_step >= state.max_steps or (self._site is not None and self._site.has_the_result):
             self._training.merge()  # before the last evaluation and the last checkpoint, which are of the result
+
+    def _clip(self, clip: Callable[..., Any], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Any:
+        """Leaves clipping to the driver if gradients are exchanged only in the optimizer's step, so that it clips their mean."""
+        attached = self._training.attached
+        attached.clip_norm = max_norm if attached.averages_gradients_in_step and max_norm < math.inf else None
+        return clip(parameters, max_norm if attached.clip_norm is None else math.inf, *args, **kwargs)
 
     def _gather(self, gather: Callable[[Any], Any], data: Any) -> Any:
         """Keeps a trainer from waiting for the other workers in every step, only to average its metrics or count its tokens.
@@ -286,6 +306,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
                 self._validation.conclude()
         if training.skipping.skips:
             logs.pop("grad_norm", None)
+        elif "grad_norm" in logs and training.attached.averages_gradients_in_step and self._site is None:
+            logs["grad_norm"] = training.attached.gradient_norm  # the mean's
         ours = training.logs()
         logs.update(ours)
         log(logs, *args, **kwargs)
@@ -326,13 +348,18 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
     return exchange.handle
 
 
+def _exchanges_between_shards(trainer: Any, request: Request) -> bool:
+    is_plain = request.line is not None or isinstance(request.strategy, DDPConfig) or trainer.args.world_size == 1
+    return bool(trainer.is_fsdp_enabled) and not is_plain
+
+
 def _check_sharding(trainer: Any, request: Request) -> None:
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
     has_fsdp2 = getattr(plugin, "fsdp_version", 1) == 2
     if trainer.is_deepspeed_enabled or (trainer.is_fsdp_enabled and not has_fsdp2):
         raise UserError(SHARDED)
-    if trainer.is_fsdp_enabled and request.line is None:
-        refuse_one_mesh(request.strategy, trainer.args.world_size, TRAINERS_JOIN)
+    if _exchanges_between_shards(trainer, request):
+        refuse_several_models(request.strategy)
     if trainer.args.fsdp and trainer.args.device.type == "cpu" and not trainer.is_fsdp_enabled:
         _notify(trainer, logger.warning, "Accelerate ignores fsdp on CPUs, so every process has the whole model")
     if has_fsdp2 and "FULL" not in str(getattr(plugin, "state_dict_type", "")):

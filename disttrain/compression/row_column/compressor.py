@@ -1,0 +1,98 @@
+"""Rounds a matrix to few bits after dividing it by a scale for each row and each column.
+
+With one scale for a block, small rows and columns get the rounding noise of large ones, which Adam and Muon then scale up to full
+steps. Here each row is divided by its norm, and then each column by its own. The entries are rounded to even levels that suit a
+normal distribution. Last, each row's scale is fitted by least squares, so the error is shorter than the row.
+
+Rows and columns of zeros have the scale zero. A row with other zeros shifts its levels, so that zero is one of them.
+Rows whose squares overflow count as not finite, as they do when gradients are clipped.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import ClassVar, Literal
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Recurrence, compressors
+from disttrain.compression.row_column import geometry, in_torch, kernels
+from disttrain.compression.row_column.geometry import BAND_ROWS, ROW_OF_A_VECTOR, Geometry
+from disttrain.compression.vector_passes import is_on_cpu
+from disttrain.worlds.parts import Parts
+
+STABLE_SHARE = {1: 0.4, 2: 0.5, 3: 0.6, 4: 0.8}
+"""By bits, the share of its error that EControl can feed back. The worst case of :meth:`RowColumn.bound` is far smaller."""
+
+
+@compressors.register
+class RowColumn(Compressor):
+    """One to four bits for each entry of a matrix, and a scale for each row and column. With error feedback, AdamW and Muon
+    learn from such gradients about as from exact ones. Biases and norms are sent in 16 bits."""
+
+    name: Literal["row_column"] = "row_column"
+    bits: Literal[1, 2, 3, 4] = 2
+    """Bits of an entry."""
+    fuses_feedback: ClassVar[bool] = True
+
+    def columns_for(self, shape: Sequence[int]) -> int:
+        return geometry.columns_for(tuple(shape))
+
+    def with_columns(self, columns: int) -> Compressor:
+        return _with_columns(self.bits, columns)
+
+    def parts(self, shape: Sequence[int], count: int) -> Parts:
+        return Parts.of(shape, count)
+
+    def geometry(self, d: int) -> Geometry:
+        return Geometry.of(d, ROW_OF_A_VECTOR, self.bits)
+
+    def payload_bytes(self, d: int) -> int:
+        return self.geometry(d).payload_bytes
+
+    def bound(self, d: int) -> Bound:
+        """A row keeps least if its entries lie in columns that the other rows of its band leave empty.
+
+        Normally distributed entries have δ = 0.64, 0.88, 0.96 and 0.99 with one to four bits.
+        """
+        return Contraction(1 / (64 * BAND_ROWS * 4**self.bits))
+
+    @property
+    def nominal_delta(self) -> float:
+        return STABLE_SHARE[self.bits]
+
+    def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
+        return self.encode_with_feedback_(x, Recurrence(), {}, {})
+
+    def encode_with_feedback_(self, g: Tensor, rule: Recurrence, old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> Tensor:
+        way = kernels if kernels.serve(g, *old.values(), *new.values()) else in_torch
+        return way.encode(g.detach(), self.geometry(g.shape[-1]), rule, old, new)
+
+    def decode(self, payload: Tensor, d: int) -> Tensor:
+        out = torch.zeros(*payload.shape[:-1], d, dtype=torch.float32, device=payload.device)
+        self.add_decoded_(out, payload)
+        return out
+
+    def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
+        self.add_decoded_mean_(out, payload[..., None, :], [scale])
+
+    def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
+        layout, senders = self.geometry(out.shape[-1]), payloads.shape[-2]
+        if payloads.dtype != torch.uint8 or payloads.shape[-1] != layout.payload_bytes:
+            raise RuntimeError(f"{out.shape[-1]} entries need {layout.payload_bytes} bytes, got {payloads.shape[-1]}")
+        way = kernels if is_on_cpu(payloads) and kernels.serve(out, out) else in_torch
+        way.add_decoded_(out, payloads, weights or [1 / senders] * senders, layout)
+
+
+class _OfMatrices(RowColumn):
+    """The compressor for vectors whose rows are known."""
+
+    columns: int
+
+    def geometry(self, d: int) -> Geometry:
+        return Geometry.of(d, self.columns, self.bits)
+
+
+@cache
+def _with_columns(bits: Literal[1, 2, 3, 4], columns: int) -> Compressor:
+    return _OfMatrices(bits=bits, columns=columns) if columns else Cast(dtype="bf16")

@@ -1,0 +1,63 @@
+"""The layout of a ``row_column`` payload.
+
+A vector is read as rows of equal length, and the rows as *bands* of equal height. Zeros fill the last band. Each band has column
+scales of its own, so it is coded within the cache, and stacked experts hardly share scales.
+
+After the header, each band has a bfloat16 for each row, a byte for each column, and then the packed integers of each row.
+"""
+
+from functools import cache
+from typing import NamedTuple
+
+from disttrain.compression.base import HEADER_BYTES
+from disttrain.worlds.parts import as_matrix
+
+BAND_ROWS = 128
+"""The least height of a band, unless the matrix has fewer rows. A band has fewer than twice as many."""
+FEWEST_ROWS, SHORTEST_ROW = 4, 32
+"""With fewer rows, the columns' scales would cost over 2 bits for each entry. With shorter rows, theirs would cost over 0.5."""
+LONG_VECTOR, ROW_OF_A_VECTOR = 2**16, 256
+"""A vector of this many entries is no bias or norm, and is read as rows of this length."""
+FIELDS = {1: (1,), 2: (2,), 3: (2, 1), 4: (4,)}
+"""An integer is packed in fields whose widths divide a byte, the lowest bits first."""
+
+
+@cache
+def columns_for(shape: tuple[int, ...]) -> int:
+    """Returns the length of the rows in which a parameter is coded; 0 if it is too small or too thin to have scales.
+
+    Very short rows, as in one of LoRA's two matrices, are joined with their neighbours.
+    """
+    rows, columns = as_matrix(shape)
+    if columns <= 1:
+        return ROW_OF_A_VECTOR if rows * columns >= LONG_VECTOR else 0
+    if rows < FEWEST_ROWS:
+        return 0
+    joined = range(1, min(rows // FEWEST_ROWS, SHORTEST_ROW) + 1)
+    return columns * next((count for count in joined if rows % count == 0 and count * columns >= SHORTEST_ROW), 1)
+
+
+class Geometry(NamedTuple):
+    bits: int
+    bands: int
+    height: int
+    columns: int
+
+    @classmethod
+    def of(cls, d: int, columns: int, bits: int) -> "Geometry":
+        columns = max(1, min(columns, d))
+        rows = max(1, -(-d // columns))
+        height = -(-rows // max(1, rows // BAND_ROWS))
+        return cls(bits, -(-rows // height), height, columns)
+
+    @property
+    def band_entries(self) -> int:
+        return self.height * self.columns
+
+    @property
+    def band_bytes(self) -> int:
+        return 2 * self.height + self.columns + self.height * self.bits * -(-self.columns // 8)
+
+    @property
+    def payload_bytes(self) -> int:
+        return HEADER_BYTES + self.bands * self.band_bytes

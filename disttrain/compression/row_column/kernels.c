@@ -1,0 +1,256 @@
+/* The functions of bands.py as fused loops. kernels.py compiles and describes them.
+ *
+ * A band of the gradient and of each state is read from memory once, and all further passes stay in the cache. Scratch rows are
+ * padded with zeros to a multiple of PADDING. Sums keep their own lanes, so their order depends on no address and no processor.
+ * Every loop asks for its vector instructions, because -O3 would compile twice as long.
+ */
+#include <math.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+
+#if defined(__AVX512F__) && !defined(__clang__)
+#pragma GCC target("prefer-vector-width=512") /* gcc would take half of it */
+#endif
+
+#define LEAST_NORM 1e-18f /* these three as in bands.py */
+#define COLUMN_SHIFT 20
+#define COLUMN_BIAS ((127 - 26) * 8)
+#define LEAST_ERROR 1e-30f /* an error that fades would become denormal, and very slow */
+#define PADDING 32
+#define EACH(j, n) _Pragma("omp simd") for (int64_t j = 0; j < (n); j++)
+
+typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
+typedef union { uint32_t bits; float value; } Word;
+typedef struct { int64_t bits, bands, height, columns; } Geometry;
+
+static inline int64_t row_bytes(const Geometry *of) { return of->bits * ((of->columns + 7) / 8); }
+static inline int64_t band_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
+static inline int64_t padded(const Geometry *of) { return (of->columns + PADDING - 1) / PADDING * PADDING; }
+static inline float centre_of(int bits, int has_zeros) { return ((1 << bits) - 1 - has_zeros) * 0.5f; }
+
+/* Returns how many entries of the row that begins at `start` a vector of d entries has. */
+static inline int64_t length_at(int64_t start, int64_t d, const Geometry *of) {
+    return start >= d ? 0 : d - start < of->columns ? d - start : of->columns;
+}
+
+static inline float dot(const float *a, const float *b, int64_t n) {
+    Floats sums[4] = {0};
+    for (int64_t j = 0; j < n; j += PADDING)
+        _Pragma("GCC unroll 4") for (int k = 0; k < 4; k++)
+            sums[k] += *(const Floats *)(a + j + 8 * k) * *(const Floats *)(b + j + 8 * k);
+    const Floats sum = (sums[0] + sums[1]) + (sums[2] + sums[3]);
+    return ((sum[0] + sum[4]) + (sum[2] + sum[6])) + ((sum[1] + sum[5]) + (sum[3] + sum[7]));
+}
+
+static void read_columns(float *columns, const uint8_t *bytes, int64_t n) {
+    EACH(j, n) {
+        const Word scale = {.bits = bytes[j] ? (bytes[j] + COLUMN_BIAS) << COLUMN_SHIFT : 0};
+        columns[j] = scale.value;
+    }
+}
+
+/* --- packing: a field has `width` bits of each integer, from its bit `from` on ------------------------------------------------ */
+
+static inline __attribute__((always_inline)) void pack_field(uint8_t *out, const uint8_t *integers, int64_t eighth, const int width, const int from) {
+    const int64_t n = width * eighth;
+    EACH(j, n) {
+        uint8_t byte = 0;
+        _Pragma("GCC unroll 8") for (int k = 0; k < 8 / width; k++)
+            byte |= (integers[k * n + j] >> from & ((1 << width) - 1)) << k * width;
+        out[j] = byte;
+    }
+}
+
+static inline __attribute__((always_inline)) void unpack_field(uint8_t *integers, const uint8_t *in, int64_t eighth, const int width, const int from) {
+    const int64_t n = width * eighth;
+    _Pragma("GCC unroll 8") for (int k = 0; k < 8 / width; k++) {
+        EACH(j, n) integers[k * n + j] = (from ? integers[k * n + j] : 0) | (in[j] >> k * width & ((1 << width) - 1)) << from;
+    }
+}
+
+#define FOR_FIELDS(bits, call, integers, packed, eighth)                  \
+    if (bits == 1) call(integers, packed, eighth, 1, 0);                  \
+    else if (bits == 4) call(integers, packed, eighth, 4, 0);             \
+    else call(integers, packed, eighth, 2, 0);                            \
+    if (bits == 3) call(integers, packed + 2 * (eighth), eighth, 1, 2)
+#define PACK(integers, packed, ...) pack_field(packed, integers, __VA_ARGS__)
+
+/* --- encoding ----------------------------------------------------------------------------------------------------------------- */
+
+typedef struct { const float *g, *error, *estimate; float *new_error, *new_estimate; uint8_t *payload; } Vector;
+typedef struct { float *x, *norms, *columns, *inverses, *levels; uint8_t *integers; } Scratch;
+typedef struct { float spacing, fed_back, kept; } Rule;
+
+/* Writes what the rule wants to send to the scratch band, and its rows' norms. Returns whether they are finite. */
+static int propose(const Vector *v, int64_t start, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
+    const int64_t n = padded(of);
+    const float fed_back = rule->fed_back;
+    float *squares = s->columns;
+    memset(squares, 0, n * sizeof(float));
+    for (int64_t row = 0; row < of->height; row++, start += of->columns) {
+        const int64_t length = length_at(start, d, of);
+        const float *g = v->g + start;
+        float *x = s->x + row * n;
+        if (v->estimate) {
+            const float *estimate = v->estimate + start;
+            EACH(j, length) x[j] = g[j] - estimate[j];
+            g = x;
+        }
+        if (v->error) {
+            const float *error = v->error + start;
+            EACH(j, length) x[j] = g[j] + fed_back * error[j];
+        } else if (g != x) {
+            EACH(j, length) x[j] = g[j];
+        }
+        if (length < n) memset(x + length, 0, (n - length) * sizeof(float));
+        const float norm = s->norms[row] = sqrtf(dot(x, x, n));
+        if (!isfinite(norm)) return 0;
+        if (norm <= LEAST_NORM) continue;
+        const float inverse = 1 / norm;
+        EACH(j, n) squares[j] += (x[j] * inverse) * (x[j] * inverse);
+    }
+    return 1;
+}
+
+static void scale_columns(uint8_t *bytes, const Geometry *of, const Scratch *s) {
+    float *columns = s->columns, *inverses = s->inverses;
+    EACH(j, of->columns) {
+        const Word norm = {.value = sqrtf(columns[j])};
+        const int32_t byte = ((int32_t)norm.bits + (1 << (COLUMN_SHIFT - 1)) - (COLUMN_BIAS << COLUMN_SHIFT)) >> COLUMN_SHIFT;
+        bytes[j] = byte < 0 ? 0 : byte > 255 ? 255 : byte;
+    }
+    read_columns(columns, bytes, of->columns);
+    EACH(j, padded(of)) inverses[j] = 1 / (columns[j] < LEAST_NORM ? LEAST_NORM : columns[j]);
+}
+
+/* Rounds a row to the scratch integers and levels. Returns its scale, whose last bit as a bfloat16 says whether it has zeros. */
+static Word round_row(const float *x, float norm, float all_columns, const Geometry *of, const Rule *rule, const Scratch *s) {
+    const int64_t n = padded(of);
+    const float *columns = s->columns, *inverses = s->inverses, most = (1 << of->bits) - 1;
+    float *levels = s->levels;
+    uint8_t *integers = s->integers;
+    int has_zeros = 0;
+    _Pragma("omp simd reduction(|:has_zeros)") for (int64_t j = 0; j < n; j++) has_zeros |= (x[j] == 0) & (columns[j] != 0);
+    float factor = all_columns;
+    if (has_zeros) {
+        EACH(j, n) levels[j] = x[j] == 0 ? 0 : 1;
+        EACH(j, n) levels[j] *= columns[j];
+        factor = sqrtf(dot(levels, levels, n));
+    }
+    if (has_zeros && of->bits == 1) {
+        EACH(j, n) levels[j] = fabsf(x[j]);
+        factor = dot(x, levels, n) < 0 ? -factor : factor;
+    }
+    factor /= rule->spacing * norm;
+    const float centre = centre_of(of->bits, has_zeros);
+    EACH(j, n) {
+        const float place = x[j] * factor * inverses[j] + (centre + 0.5f), above = place > 0 ? place : 0;
+        const int32_t integer = above < most ? above : most;
+        integers[j] = integer;
+        levels[j] = (integer - centre) * columns[j];
+    }
+    const float squares = dot(levels, levels, n);
+    Word scale = {.value = dot(x, levels, n) / (squares < LEAST_NORM ? LEAST_NORM : squares)};
+    scale.bits = ((scale.bits + 0x10000) & 0xFFFE0000) | has_zeros << 16;
+    return scale;
+}
+
+/* Writes one row of the new states, which may have the memory of the old ones. */
+static void remember(const Vector *v, int64_t start, int64_t length, const float *x, const float *levels, float scale, float more) {
+    if (v->error) {
+        const float *error = v->error + start;
+        float *new_error = v->new_error + start;
+        if (more) {
+            EACH(j, length) new_error[j] = x[j] - levels[j] * scale + more * error[j];
+        } else {
+            EACH(j, length) {
+                const float rest = x[j] - levels[j] * scale;
+                new_error[j] = fabsf(rest) < LEAST_ERROR ? 0 : rest;
+            }
+        }
+    }
+    if (v->estimate) {
+        const float *estimate = v->estimate + start;
+        float *new_estimate = v->new_estimate + start;
+        EACH(j, length) new_estimate[j] = estimate[j] + levels[j] * scale;
+    }
+}
+
+static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
+    const int64_t n = padded(of), height = of->height, eighth = (of->columns + 7) / 8;
+    for (int64_t band = 0; band < of->bands; band++) {
+        uint8_t *bytes = v->payload + 1 + band * band_bytes(of), *packed = bytes + 2 * height + of->columns;
+        int64_t start = band * height * of->columns;
+        if (!propose(v, start, d, of, rule, s)) {
+            memset(v->payload, 0, 1 + of->bands * band_bytes(of));
+            return;
+        }
+        scale_columns(bytes + 2 * height, of, s);
+        const float all_columns = sqrtf(dot(s->columns, s->columns, n));
+        for (int64_t row = 0; row < height; row++, start += of->columns, packed += row_bytes(of)) {
+            Word scale = {0};
+            if (s->norms[row] > LEAST_NORM) {
+                scale = round_row(s->x + row * n, s->norms[row], all_columns, of, rule, s);
+                FOR_FIELDS(of->bits, PACK, s->integers, packed, eighth);
+            } else {
+                memset(packed, 0, row_bytes(of));
+            }
+            bytes[row] = scale.bits >> 16;
+            bytes[height + row] = scale.bits >> 24;
+            remember(v, start, length_at(start, d, of), s->x + row * n, s->levels, scale.value, rule->kept - rule->fed_back);
+        }
+    }
+    v->payload[0] = 1;
+}
+
+/* Codes `count` vectors of d entries. A state that the rule does not have is null. Returns 0 if memory is short. */
+int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule) {
+    const int64_t n = padded(of);
+    float *memory = malloc(((of->height + 4) * n + of->height) * sizeof(float));
+    if (!memory) return 0;
+    memset(memory, 0, 4 * n * sizeof(float));
+    const Scratch s = {
+        .columns = memory, .inverses = memory + n, .levels = memory + 2 * n, .integers = (uint8_t *)(memory + 3 * n),
+        .x = memory + 4 * n, .norms = memory + (of->height + 4) * n,
+    };
+    for (int64_t number = 0; number < count; number++) encode_vector(vectors + number, d, of, rule, &s);
+    free(memory);
+    return 1;
+}
+
+/* --- decoding ----------------------------------------------------------------------------------------------------------------- */
+
+typedef struct { float *out; const uint8_t *payloads; } Sum;
+
+static void add_band(float *out, int64_t start, int64_t d, const Geometry *of, const uint8_t *payloads, int64_t offset,
+                     int64_t stride, const float *weights, int64_t senders, float *all_columns, uint8_t *integers) {
+    const int64_t height = of->height, eighth = (of->columns + 7) / 8;
+    for (int64_t sender = 0; sender < senders; sender++)
+        read_columns(all_columns + sender * of->columns, payloads + sender * stride + offset + 2 * height, of->columns);
+    for (int64_t row = 0; row < height && start < d; row++, start += of->columns) {
+        for (int64_t sender = 0; sender < senders; sender++) {
+            const uint8_t *payload = payloads + sender * stride, *bytes = payload + offset;
+            const Word word = {.bits = (uint32_t)bytes[height + row] << 24 | bytes[row] << 16};
+            const float scale = payload[0] ? word.value : NAN, weight = weights[sender];
+            if (scale == 0) continue;
+            const float centre = centre_of(of->bits, bytes[row] & 1), *columns = all_columns + sender * of->columns;
+            const uint8_t *packed = bytes + 2 * height + of->columns + row * row_bytes(of);
+            float *sums = out + start;
+            FOR_FIELDS(of->bits, unpack_field, integers, packed, eighth);
+            EACH(j, length_at(start, d, of)) sums[j] += (integers[j] - centre) * columns[j] * scale * weight;
+        }
+    }
+}
+
+/* Adds to each of `count` vectors its senders' weighted payloads, which are `stride` bytes apart. Returns 0 if memory is short. */
+int add_decoded(const Sum *sums, int64_t count, int64_t d, const Geometry *of, int64_t stride, const float *weights, int64_t senders) {
+    float *memory = malloc((senders + 1) * padded(of) * sizeof(float));
+    if (!memory) return 0;
+    for (int64_t number = 0; number < count; number++)
+        for (int64_t band = 0; band < of->bands; band++)
+            add_band(sums[number].out, band * of->height * of->columns, d, of, sums[number].payloads, 1 + band * band_bytes(of),
+                     stride, weights, senders, memory + padded(of), (uint8_t *)memory);
+    free(memory);
+    return 1;
+}

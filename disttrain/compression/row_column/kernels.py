@@ -1,0 +1,76 @@
+"""Fused loops in C that code, feed back and decode on a CPU. They are optional: `in_torch.py` has the same two functions.
+
+Both decode to the same bits. Their sums have other orders, so an entry on the border between two levels may be coded as either.
+The kernels keep no state, so any thread may call them.
+"""
+
+import ctypes
+from collections.abc import Mapping, Sequence
+from ctypes import c_float, c_int64, c_void_p
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Recurrence
+from disttrain.compression.native import compiled_library
+from disttrain.compression.row_column.bands import SPACING
+from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.vector_passes import is_on_cpu
+
+LEAST_ENTRIES = 2**11
+"""For shorter vectors, compiling does not pay. Their number does not count, so a worker codes alike alone and in a simulation."""
+STATES = ("error", "estimate")
+
+
+@cache
+def library() -> ctypes.CDLL | None:
+    loaded = compiled_library(Path(__file__).with_suffix(".c"), "-O2", "gradients take longer to code on this host")
+    if loaded is not None:
+        loaded.encode.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_void_p]
+        loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]
+    return loaded
+
+
+def serve(x: Tensor, *written: Tensor) -> bool:
+    """Whether the kernels take vectors like ``x [..., d]``, and can write to the others. The kernels check no bounds."""
+    are_plain = all(each.shape == x.shape and each.dtype == torch.float32 and each.stride(-1) == 1 for each in written)
+    return x.shape[-1] >= LEAST_ENTRIES and are_plain and all(map(is_on_cpu, (x, *written))) and library() is not None
+
+
+def encode(g: Tensor, geometry: Geometry, rule: Recurrence, old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> Tensor:
+    g = g.float() if g.stride(-1) == 1 else g.float().contiguous()
+    payloads = torch.empty(*g.shape[:-1], geometry.payload_bytes, dtype=torch.uint8, device=g.device)
+    vectors = _addresses(g, *(states.get(kind) for states in (old, new) for kind in STATES), payloads)
+    numbers = _array(c_float, [SPACING[geometry.bits], *rule])
+    _call("encode", vectors, g.shape[:-1].numel(), g.shape[-1], _array(c_int64, geometry), numbers)
+    return payloads
+
+
+def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], geometry: Geometry) -> None:
+    payloads = (payloads if payloads.stride(-1) == 1 else payloads.contiguous()).expand(*out.shape[:-1], len(weights), -1)
+    senders = payloads.stride(-2), _array(c_float, weights), len(weights)
+    _call("add_decoded", _addresses(out, payloads), out.shape[:-1].numel(), out.shape[-1], _array(c_int64, geometry), *senders)
+
+
+def _call(name: str, *arguments: Any) -> None:
+    if not getattr(library(), name)(*arguments):
+        raise MemoryError("there is no memory to code a band of gradients")
+
+
+def _addresses(first: Tensor, *others: Tensor | None) -> Any:
+    """Returns a C array with the address of each vector of ``first [..., d]``, and of that vector in the others; 0 for None."""
+    columns = []
+    for each in (first, *others):
+        addresses = [0 if each is None else each.data_ptr()]
+        for axis, length in enumerate(first.shape[:-1]):
+            stride = 0 if each is None else each.stride(axis) * each.element_size()
+            addresses = [address + index * stride for address in addresses for index in range(length)]
+        columns.append(addresses)
+    return _array(c_void_p, [address for row in zip(*columns, strict=True) for address in row])
+
+
+def _array(kind: Any, values: Sequence[float]) -> Any:
+    return (kind * len(values))(*values)

@@ -1,0 +1,65 @@
+"""Guesses the update that an optimizer will make with a mean that is still on its way. It writes no state.
+
+Where the update hardly depends on the newest gradient, as with Muon's and COSMOS's momentum, the last update is guess enough.
+Adam's quotient reacts at once, so Adam and SOAP compute their step with the worker's own gradient.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain.core.parameters import shard_of
+from disttrain.optim.matrix_optimizer import MatrixOptimizer
+
+
+class TrialPlace(NamedTuple):
+    """What a trial step needs of one parameter. Each tensor has the shape of this process's part of it."""
+
+    before: Tensor
+    """The weights before the optimizer's last step."""
+    gradient: Tensor
+    """The worker's own gradient, which is not changed."""
+    factor: Tensor | float
+    """What clipping would multiply that gradient by."""
+    step: Tensor
+    """Receives the change of the weights."""
+
+
+@torch.no_grad()
+def write_trial_steps(optimizer: Optimizer, places: Mapping[Tensor, TrialPlace]) -> None:
+    """Writes the trial step of each of the optimizer's parameters that has a place. What is not finite becomes zero."""
+    for group in optimizer.param_groups:
+        for parameter in (each for each in group["params"] if each in places):
+            place, state = places[parameter], optimizer.state.get(parameter, {})
+            torch.sub(shard_of(parameter), place.before, out=place.step)
+            for rows, step in _own_steps(optimizer, group, parameter, state, place):
+                place.step[rows] = step
+            place.step.nan_to_num_(0.0, 0.0, 0.0)
+
+
+def _own_steps(
+    optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, state: Mapping[str, Any], place: TrialPlace
+) -> Iterator[tuple[Any, Tensor]]:
+    if {"exp_avg", "exp_avg_sq"} <= state.keys() and "betas" in group and _are_moments(state, parameter):
+        yield ..., _adams_step(group, state, place.gradient * place.factor)
+    elif isinstance(optimizer, MatrixOptimizer):
+        yield from optimizer.trial_steps(group, parameter, lambda: place.gradient * place.factor)
+
+
+def _are_moments(state: Mapping[str, Any], parameter: Tensor) -> bool:
+    """Whether the state is Adam's in plain tensors, and not quantized or projected."""
+    moments = state["exp_avg"], state["exp_avg_sq"]
+    return all(type(shard_of(each)) is Tensor and each.is_floating_point() and each.shape == parameter.shape for each in moments)
+
+
+def _adams_step(group: Mapping[str, Any], state: Mapping[str, Any], gradient: Tensor) -> Tensor:
+    (beta1, beta2), first, second = group["betas"][:2], shard_of(state["exp_avg"]), shard_of(state["exp_avg_sq"])
+    steps = state.get("step", group.get("step", torch.inf))
+    step = steps + 1 if getattr(steps, "is_cuda", False) else float(steps) + 1  # the host would wait to read it from a GPU
+    gradient = (-gradient if group.get("maximize") else gradient).to(first.dtype)
+    correction = (1 - beta2**step) ** 0.5
+    size = gradient.square().lerp_(second, beta2).sqrt_().add_(group.get("eps", 1e-8) * correction)
+    return torch.lerp(first, gradient, 1 - beta1).div_(size).mul_(-group["lr"] * correction / (1 - beta1**step))

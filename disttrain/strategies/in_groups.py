@@ -1,0 +1,64 @@
+"""The base of strategies in which the workers of a host average their gradients first, and then send them once."""
+
+from collections.abc import Iterator, Mapping
+
+from torch import Tensor
+
+from disttrain.core.parameters import Layout
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.needs import Capability, Need
+from disttrain.strategies.roles import HasArrangement
+from disttrain.worlds.groups import Groups
+from disttrain.worlds.world import World
+
+
+class InGroups(HasArrangement, Strategy):
+    """Divides the workers into groups of the config's ``group_size``, or else by their hosts.
+
+    Attributes:
+        groups: None if every worker sends for itself.
+    """
+
+    replicated = lockstep = True
+    groups: Groups | None = None
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        super().begin(x, layout, world, seed)
+        self.arrange(self.group_size if self.groups is not None else self.config.group_size or world.hosts.group_size)
+
+    def arrange(self, group_size: int) -> None:
+        """Creates the groups' lanes. A subclass then lays out its state."""
+        self.groups = Groups(self.world, group_size, in_step=True) if group_size > 1 else None
+
+    @property
+    def group_size(self) -> int:
+        return 1 if self.groups is None else self.groups.size
+
+    @property
+    def arrangement(self) -> dict[str, int]:
+        return {"group_size": self.group_size}
+
+    def rearrange(self, saved: Mapping[str, int]) -> None:
+        """Keeps the saved run's groups, if they still divide the workers. Earlier releases had none."""
+        size = saved.get("group_size", 1)
+        if size != self.group_size and self.config.group_size is None and self.world.size % size == 0:
+            self.context.tell(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}")
+            self.arrange(size)
+
+    @property
+    def groups_text(self) -> str:
+        """The beginning of a description; empty without groups."""
+        if self.groups is None:
+            return ""
+        is_a_host = self.world.hosts.are_several and self.world.hosts.workers_here == self.group_size
+        return f"averaged inside each {'host' if is_a_host else 'group'} of {self.group_size} workers, and between them "
+
+
+def needs_of_groups(size: int, inner: str = "ddp") -> Iterator[Need]:
+    """Yields the capabilities that groups need of a world. ``inner`` is ``strategy.inner``, and only changes the advice."""
+    if size > 1:
+        instead = ", and training.sharding=fsdp in place of inner" * (inner == "fsdp")
+        setting, why = f"group_size={size}", "a group averages gradients in every step"
+        yield Need(Capability.FIXED_MEMBERS, setting, why, f"set group_size=1{instead}")
+        why = "the processes of a sharded model are one worker already"
+        yield Need(Capability.WHOLE_MODEL, setting, why, "remove strategy.group_size and strategy.inner")

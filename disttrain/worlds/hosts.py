@@ -1,0 +1,70 @@
+"""Says which workers share a host, and how many bytes of a collective leave that host. Those cross the slow link.
+
+A worker counts for its whole host, by the collective's formula, so the count needs no message.
+"""
+
+from collections.abc import Hashable, Iterable, Sequence
+from itertools import groupby
+from math import gcd
+from typing import NamedTuple
+
+
+class Hosts(NamedTuple):
+    """The hosts of a world's workers. The default is one machine, which nothing leaves."""
+
+    numbers: tuple[int, ...] = ()
+    """The number of each worker's host."""
+    own: int = 0
+    copies: float = 1.0
+    """The number of lanes like this one in which the host's workers send alike."""
+
+    @classmethod
+    def of(cls, names: Sequence[Hashable], rank: int) -> "Hosts":
+        numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
+        return cls(tuple(numbers[name] for name in names), numbers[names[rank]])
+
+    def among(self, members: Sequence[int]) -> "Hosts":
+        """Returns the hosts of a lane, of whose ``members`` this worker is one."""
+        if not self.numbers:
+            return self
+        numbers = tuple(self.numbers[member] for member in members)
+        return Hosts(numbers, self.own, self.copies * self.workers_here / numbers.count(self.own))
+
+    @property
+    def are_several(self) -> bool:
+        return len(set(self.numbers)) > 1
+
+    @property
+    def workers_here(self) -> int:
+        return self.numbers.count(self.own)
+
+    @property
+    def group_size(self) -> int:
+        """The size of the largest equal groups of consecutive workers that each lie inside a host; 1 on a single machine."""
+        return gcd(*(len(list(run)) for _, run in groupby(self.numbers))) if self.are_several else 1
+
+    @property
+    def crowding(self) -> float:
+        """If every worker sends to every other one: the bytes that leave a host, over those that one worker sends."""
+        size = len(self.numbers)
+        return self.workers_here * (size - self.workers_here) / (size - 1) if self.are_several else 0.0
+
+    def leaving(self, messages: Iterable[tuple[int, int]]) -> float:
+        """Counts the ``messages``, each a sender and a receiver, that go from this host to another."""
+        if not self.are_several:
+            return 0.0
+        return self.copies * sum(self.numbers[sender] == self.own != self.numbers[receiver] for sender, receiver in messages)
+
+    def in_a_ring(self, wire_bytes: int) -> int:
+        """Returns what leaves the host if every worker sends ``wire_bytes`` to the next."""
+        size = len(self.numbers)
+        return round(wire_bytes * self.leaving((worker, (worker + 1) % size) for worker in range(size)))
+
+    def to_all(self, wire_bytes: int) -> int:
+        """Returns what leaves the host if every worker divides ``wire_bytes`` among all others."""
+        return round(wire_bytes * self.copies * self.crowding)
+
+    def down_a_tree(self, payload_bytes: int) -> int:
+        """Returns what leaves the host in a broadcast, in which a worker's parent is its number without the highest bit."""
+        edges = ((child - (1 << child.bit_length() - 1), child) for child in range(1, len(self.numbers)))
+        return round(payload_bytes * self.leaving(edges))

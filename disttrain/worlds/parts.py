@@ -1,0 +1,77 @@
+"""Cuts a vector into equal parts, one for each of several workers. A matrix is cut so that its parts are matrices too."""
+
+from collections.abc import Sequence
+from math import prod
+from typing import NamedTuple
+
+import torch.nn.functional as F
+from torch import Tensor
+
+SHORT_SIDE = 32
+"""A kernel's side is shorter than this, and so are the parts that are better cut along their other side."""
+
+
+def cut(x: Tensor, num_parts: int, filling: float = 0.0) -> Tensor:
+    """Cuts vectors ``[..., d]`` into equal parts ``[..., num_parts, ⌈d / num_parts⌉]``, with ``filling`` after the end."""
+    return Parts.flat(x.shape[-1], num_parts).cut(x, filling)
+
+
+def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
+    """Returns a parameter's rows and columns. A convolution has a row for each filter, and stacked experts have their rows."""
+    if len(shape) < 2:
+        return prod(shape), 1
+    return (prod(shape[:-1]), shape[-1]) if shape[-1] >= SHORT_SIDE else (shape[0], prod(shape[1:]))
+
+
+class Parts(NamedTuple):
+    """The ``number`` parts of a matrix: blocks of its rows, or else of its columns. The last ones are padded."""
+
+    rows: int
+    columns: int
+    number: int
+    by_columns: bool = False
+
+    @classmethod
+    def flat(cls, numel: int, number: int) -> "Parts":
+        return cls(numel, 1, number)
+
+    @classmethod
+    def of(cls, shape: Sequence[int], number: int) -> "Parts":
+        """Cuts between rows, which needs no copy, unless that would leave few and long ones."""
+        rows, columns = as_matrix(shape)
+        return cls(rows, columns, number, by_columns=number > 1 and rows < min(columns, SHORT_SIDE * number))
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of a part."""
+        if self.by_columns:
+            return self.rows, -(-self.columns // self.number)
+        rows = -(-self.rows // self.number)
+        return (rows,) if self.columns == 1 else (rows, self.columns)
+
+    @property
+    def numel(self) -> int:
+        """The entries of a part."""
+        return prod(self.shape)
+
+    @property
+    def padding(self) -> int:
+        return self.number * self.numel - self.rows * self.columns
+
+    @property
+    def are_views(self) -> bool:
+        return not (self.by_columns or self.padding)
+
+    def cut(self, x: Tensor, filling: float = 0.0) -> Tensor:
+        """Cuts vectors ``[..., d]`` into ``[..., number, numel]``."""
+        if self.by_columns:
+            by_rows = Parts.flat(self.columns, self.number).cut(x.unflatten(-1, (self.rows, self.columns)), filling)
+            return by_rows.transpose(-3, -2).flatten(-2)
+        padded = F.pad(x, (0, self.padding), value=filling) if self.padding else x  # without padding, pad() would copy
+        return padded.view(*x.shape[:-1], self.number, self.numel)
+
+    def join(self, parts: Tensor) -> Tensor:
+        """The reverse of :meth:`cut`."""
+        if self.by_columns:
+            return parts.unflatten(-1, self.shape).transpose(-3, -2).flatten(-2)[..., : self.columns].flatten(-2)
+        return parts.flatten(-2)[..., : self.rows * self.columns]

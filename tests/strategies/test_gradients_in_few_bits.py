@@ -1,0 +1,305 @@
+"""ef21, econtrol and their kin: groups that send once, means that come a step late, and steps that are not finite."""
+
+import copy
+import io
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import disttrain
+from disttrain.compression import EF14, EF21, EControl, RowColumn
+from disttrain.core.errors import UserError
+from disttrain.core.parameters import lay_out
+from disttrain.optim import SOAP, build_param_groups
+from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
+from disttrain.strategies import CompressedConfig, DDPCastConfig, EControlConfig, EF21Config
+from disttrain.strategies.roles import delays_gradients
+from disttrain.training.integrations.attach import chosen
+from disttrain.training.simulation.engine import Engine
+from disttrain.training.simulation.replicas import Replicas
+from disttrain.worlds import StackedWorld
+from disttrain.worlds.hosts import Hosts
+from tests.driver.loops import logged
+from tests.training.integrations.sites import loss_of, network
+
+TWO_BITS = {"compressor": RowColumn()}
+slow = pytest.mark.slow
+
+
+def test_the_names_have_their_rules_and_compressed_keeps_its_defaults():
+    assert (chosen("ef21", {}).compressor, chosen("ef21", {}).feedback) == (RowColumn(bits=3), EF21())
+    assert (chosen("econtrol", {}).compressor, chosen("econtrol", {}).feedback) == (RowColumn(bits=2), EControl())
+    assert chosen("econtrol", {"compressor": {"name": "row_column", "bits": 1}}).feedback == EControl()
+    assert (CompressedConfig().compressor.name, CompressedConfig().feedback) == ("int8", EF14())
+    assert chosen("compressed", {"compressor": {"name": "row_column"}}).feedback == EF14(decay=0.9)
+    assert CompressedConfig(compressor=RowColumn(bits=1)).feedback == EF14(decay=0.8)
+    assert CompressedConfig(compressor=RowColumn(), feedback=EF14()).feedback == EF14()
+
+
+@pytest.mark.parametrize(
+    ("names", "size"), [("aaaa", 1), ("ab", 1), ("aaabbb", 3), ("aabbbb", 2), ("aab", 1), ("abab", 1), ("aabbaa", 2)]
+)
+def test_groups_lie_inside_hosts_and_one_machine_has_none(names, size):
+    assert Hosts.of(names, 0).group_size == size
+
+
+# --- simulated equals real -------------------------------------------------------------------------------------------------
+
+
+def test_rows_equal_processes_in_groups_and_with_the_delay(parity):
+    configs = EControlConfig(group_size=2), CompressedConfig(**TWO_BITS, group_size=2, delay=1), EF21Config(delay=1)
+    parity(*(each.build for each in (*configs, DDPCastConfig(group_size=2, delay=1))), sizes=(4,))
+
+
+@slow
+@pytest.mark.parametrize("size", [2, 3])
+def test_rows_equal_processes_with_two_phases_between_groups_and_two_buckets(parity, size):
+    configs = CompressedConfig(**TWO_BITS, group_size=size), EControlConfig(group_size=size), DDPCastConfig(group_size=size)
+    parity(*(each.build for each in configs), sizes=(6,), wide=True)
+
+
+def engine_of(config, workers, build=lambda model: torch.optim.SGD(model.parameters(), lr=1.0), clip_norm=None):
+    return Engine(Replicas(network(), workers), config.build(), StackedWorld(workers), build, clip_norm=clip_norm)
+
+
+def gradients_for(engine, step):
+    vectors = torch.zeros_like(engine.replicas.x)
+    for _, each in engine.replicas.layout.named(vectors):
+        each.normal_(generator=torch.Generator().manual_seed(step + each.numel()))
+    return vectors
+
+
+def test_what_a_group_sends_grows_neither_with_its_members_nor_with_the_groups():
+    def bits(groups, size):
+        model = nn.Linear(1024, 2048, bias=False)
+        layout, strategy = lay_out(list(model.named_parameters())), EControlConfig(group_size=size).build()
+        strategy.begin(torch.zeros(groups * size, layout.d, device="meta"), layout, StackedWorld(groups * size))
+        return 8 * strategy.mean.wire_bytes / layout.numel
+
+    assert bits(2, 4) == pytest.approx(bits(2, 1), rel=0.01)
+    assert bits(8, 2) < 2 * bits(2, 1) < 4.2
+
+
+# --- the delay -------------------------------------------------------------------------------------------------------------
+
+
+def test_a_late_mean_is_the_prompt_one_of_the_step_before_and_the_first_counts_twice():
+    prompt, late = (engine_of(EControlConfig(delay=delay), 2) for delay in (0, 1))
+    moves = {prompt: [], late: []}
+    for step in range(5):
+        for engine, own in moves.items():
+            engine.replicas.x.zero_()
+            engine.step(gradients_for(engine, step))
+            own.append(engine.replicas.x.clone())
+    assert torch.equal(torch.stack(moves[late]), torch.stack([moves[prompt][0], *moves[prompt][:-1]]))
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda model: torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0),
+        lambda model: torch.optim.Adam(model.parameters(), lr=0.01, maximize=True, fused=True),
+        lambda model: SOAP(build_param_groups(model), weight_decay=0, adamw_weight_decay=0, split={"2.weight": 2}),
+    ],
+    ids=["adamw", "fused", "soap"],
+)
+def test_a_trial_step_is_the_optimizers_own_and_writes_no_state(build):
+    model, generator = network(), torch.Generator().manual_seed(0)
+    optimizer = build(model)
+    for _ in range(4):
+        optimizer.zero_grad()
+        loss_of(model, torch.randn(8, 16, generator=generator)).backward()
+        places = {p: TrialPlace(p.detach().clone(), 2 * p.grad, 0.5, torch.empty_like(p)) for p in model.parameters()}
+        state = copy.deepcopy(optimizer.state_dict()["state"])
+        write_trial_steps(optimizer, places)
+        torch.testing.assert_close(optimizer.state_dict()["state"], state, rtol=0, atol=0)
+        optimizer.step()
+    for parameter, place in places.items():
+        assert place.step.any()
+        torch.testing.assert_close(place.before + place.step, parameter.detach(), rtol=0, atol=1e-6)
+
+
+def test_other_optimizers_repeat_their_last_update():
+    engine = engine_of(EControlConfig(delay=1), 2)
+    before = engine.replicas.x.clone()
+    engine.step(gradients_for(engine, 0))
+    common = engine.replicas.x.clone()
+    with engine.trying():
+        torch.testing.assert_close(engine.replicas.x - common, common - before, rtol=0.01, atol=1e-6)
+    assert torch.equal(engine.replicas.x, common)
+
+
+class Loop:
+    """A script's loop, whose batch depends on the worker and the step alone."""
+
+    def __init__(self, world, strategy, scaler=None, in_ddp=True, **settings):
+        self.module, self.rank, self.scaler = network(), world.rank, scaler or torch.amp.GradScaler("cpu", enabled=False)
+        self.model = DistributedDataParallel(self.module) if in_ddp else self.module
+        self.optimizer = torch.optim.AdamW(self.module.parameters(), lr=0.01)
+        self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, pace="equal", **settings)
+
+    def batch(self, step):
+        return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + self.rank))
+
+    def train(self, steps, factor=1.0, passes=1):
+        for step in steps:
+            for part in self.batch(step).chunk(passes):
+                self.scaler.scale(factor * loss_of(self.model, part) / passes).backward()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+            self.optimizer.zero_grad()
+        return self.weights
+
+    @property
+    def weights(self):
+        return torch.cat([each.detach().flatten() for each in self.module.parameters()])
+
+    @property
+    def errors(self):
+        self.exchange.strategy.settle()
+        states = self.exchange.strategy.local | self.exchange.strategy.shared
+        return {name: each.clone() for name, each in states.items() if name not in ("trial", "landed")}
+
+
+def between_steps(world):
+    loop, seen = Loop(world, "econtrol", delay=1, in_ddp=False), []
+    common = loop.train(range(4))
+    loop.module[0].register_forward_pre_hook(lambda *_: seen.append(loop.weights))
+    with torch.no_grad():
+        loop.model(loop.batch(0))
+    loop.model(loop.batch(0))  # no step follows
+    saved = torch.cat([each.flatten() for each in loop.module.state_dict().values()])
+    assert torch.equal(seen[0], common)
+    assert torch.equal(saved, common)
+    loop.model(loop.batch(0))
+    loop.exchange.finish()
+    assert torch.equal(loop.weights, common)
+    return common, seen[1], Loop(world, "econtrol", delay=1).train(range(4), passes=2)
+
+
+def test_only_passes_with_gradients_see_a_trial_step_and_a_loop_may_accumulate_freely(workers):
+    (common, trial, accumulated), (other_common, other_trial, _) = workers(2, between_steps)
+    assert torch.equal(common, other_common)
+    assert not torch.equal(trial, other_trial)
+    assert not torch.equal(trial, common)
+    assert (accumulated - common).abs().mean() < 1e-4
+
+
+def through_its_parts(world):
+    loop = Loop(world, "econtrol", delay=1, in_ddp=False)
+    loop.model = loop.module.forward  # which passes the module's own hooks by
+    return loop.train(range(6)), Loop(world, "econtrol", delay=1).train(range(6))
+
+
+def test_a_loop_that_calls_the_models_parts_gets_trial_steps_too(workers):
+    assert all(torch.equal(*own) for own in workers(2, through_its_parts))
+
+
+def resumed(world, strategy, settings):
+    straight, first, again = (Loop(world, strategy, **settings) for _ in range(3))
+    first.train(range(7))
+    torch.save([first.module.state_dict(), first.optimizer.state_dict(), first.exchange.state_dict()], file := io.BytesIO())
+    saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    for each, state in zip((again.module, again.optimizer, again.exchange), saved, strict=True):
+        each.load_state_dict(state)
+    results = straight.train(range(12)), first.train(range(7, 12)), again.train(range(7, 12))
+    is_late = delays_gradients(again.exchange.strategy)
+    for loop in (straight, first, again):
+        loop.exchange.finish()
+    return results, is_late
+
+
+AUTO_LATE = {"link": "500kbit", "step_time": "25ms", "adapts": False}
+
+
+@pytest.mark.parametrize(("strategy", "settings"), [("econtrol", {"delay": 1}), ("auto", AUTO_LATE)])
+def test_a_resume_with_a_mean_in_flight_is_bitwise(workers, strategy, settings):
+    found = workers(2, resumed, strategy, settings)
+    assert all(is_late for _, is_late in found)
+    assert all(torch.equal(each, found[0][0][0]) for results, _ in found for each in results)
+
+
+def in_join(world):
+    loop = Loop(world, "econtrol", delay=1)
+    with pytest.raises(UserError, match=r"join\(\) cannot stand in for a worker under delay=1"), loop.model.join():
+        loop.train(range(1))
+
+
+def test_join_and_elastic_runs_are_refused_with_the_delay(workers):
+    workers(2, in_join)
+    with pytest.raises(ValueError, match="delay=1 needs the same workers"):
+        EControlConfig(delay=1).check_elastic()
+
+
+# --- steps that are not finite -----------------------------------------------------------------------------------------------
+
+
+def with_a_bad_step(world, settings, scales):
+    loop = Loop(world, "econtrol", torch.amp.GradScaler("cpu") if scales else None, **settings)
+    loop.train(range(3))
+    before = loop.errors
+    loop.train([3], factor=(1e38 if scales else torch.nan) if world.rank == world.size - 1 else 1.0)
+    torch.testing.assert_close(loop.errors, before, rtol=0, atol=0)
+    weights = loop.train(range(4, 8))
+    assert not torch.equal(loop.errors["exchanges"], before["exchanges"])
+    assert all(each.isfinite().all() for each in (weights, *loop.errors.values()))
+    loop.exchange.finish()
+    return weights
+
+
+@pytest.mark.parametrize("scales", [False, True], ids=["nan", "scaler"])
+@pytest.mark.parametrize("settings", [{"group_size": 2}, {"delay": 1}], ids=str)
+def test_a_bad_step_of_one_worker_leaves_no_trace_in_anybodys_errors(workers, settings, scales):
+    first, *others = workers(4, with_a_bad_step, settings, scales)
+    assert all(torch.equal(first, each) for each in others)
+
+
+@pytest.mark.parametrize("config", [EControlConfig(group_size=2), CompressedConfig(**TWO_BITS, reducer="two_phase")], ids=repr)
+def test_one_bad_entry_in_one_members_part_skips_the_step_for_all(config):
+    spoiled, sound = engine_of(config, 4), engine_of(config, 4)
+    for step in range(4):
+        if step == 2:
+            bad = gradients_for(spoiled, 99)
+            bad[3, 0] = torch.inf
+            spoiled.step(bad)
+        for engine in (spoiled, sound):
+            engine.step(gradients_for(engine, step))
+    assert torch.equal(spoiled.replicas.x, sound.replicas.x)
+
+
+# --- auto ------------------------------------------------------------------------------------------------------------------
+
+
+def under_auto(world, links):
+    found = []
+    for settings in links:
+        with logged() as lines:
+            loop = Loop(world, "auto", **AUTO_LATE | settings)
+            loop.train(range(6))
+            before = loop.exchange.traffic.wire_bytes
+            weights = loop.train(range(6, 10))
+            loop.exchange.strategy.settle()
+            found.append((str(lines), 8 * (loop.exchange.traffic.wire_bytes - before) / 4 / len(weights), weights))
+            loop.exchange.finish()
+    return found
+
+
+def test_auto_takes_the_cheapest_gradients_that_the_link_suits_and_says_that_the_recipe_stays(workers):
+    ways = [
+        ("40mbit", "as ddp does", 33),
+        ("20mbit", "in 16 bits", 17),
+        ("5mbit", "row_column does", 4.5),
+        ("500kbit", "later", 4.5),
+    ]
+    rounds = [{"link": "200kbit"}, {"link": "5mbit", "compresses_gradients": False}]
+    first, second = workers(2, under_auto, [{"link": link} for link, _, _ in ways] + rounds)
+    for (_, words, most_bits), (text, bits, weights), (_, _, others) in zip(ways, first, second, strict=False):
+        assert words in text
+        assert "your recipe stays as it is" in text
+        assert 0.6 * most_bits < bits < most_bits
+        assert torch.equal(weights, others)
+    for text, _, _ in first[len(ways) :]:
+        assert "has chosen thin_link" in text
+        assert "recipe stays" not in text
