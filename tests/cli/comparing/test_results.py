@@ -67,8 +67,11 @@ def test_no_row_is_accused_where_ddp_itself_gains_nothing():
     assert "harm" not in labels
 
 
-@pytest.mark.parametrize(("rate", "delay", "is_warned"), [(0.016, 4, True), (0.004, 4, False), (0.016, 0, False)])
-def test_a_winning_auto_is_told_that_its_higher_rate_is_for_rounds(rate, delay, is_warned):
+@pytest.mark.parametrize(
+    ("rate", "period", "delay", "is_warned"),
+    [(0.016, 8, 4, True), (0.004, 8, 4, False), (0.016, 1, 0, False), (0.016, 1, 1, False)],
+)
+def test_a_winning_auto_is_told_that_its_higher_rate_is_for_rounds(rate, period, delay, is_warned):
     found = results(auto=(1.9, 11, 1))
-    found["ddp"].rate, found["auto"].rate, found["auto"].metrics = 0.004, rate, {"period": 8, "delay": delay}
+    found["ddp"].rate, found["auto"].rate, found["auto"].metrics = 0.004, rate, {"period": period, "delay": delay}
     assert ("lower its rate" in dict(notes_on(found, CONDITIONS))["choice"]) == is_warned
