@@ -16,7 +16,7 @@ from disttrain.optim.matrix_optimizer import MatrixOptimizer
 
 
 class TrialPlace(NamedTuple):
-    """What a trial step needs of one parameter. Each tensor has the shape of this process's part of it."""
+    """The inputs and the output of one parameter's trial step. Each tensor has the shape of this process's part of it."""
 
     before: Tensor
     """The weights before the optimizer's last step."""
