@@ -57,10 +57,10 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 12)
-CONFIG = Format("config", 9)
+CHECKPOINT = Format("checkpoint", 13)
+CONFIG = Format("config", 10)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 6)
+ATTACH_STATE = Format("attach state", 7)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 FEDERATED_STATE = Format("federated state", 2)
 """The state of a federated run's owner or site, and the ``federated.json`` in its folder."""

@@ -151,6 +151,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 9): (10, _unchanged),  # without parts, no worker was sharded
     (CHECKPOINT, 10): (11, _checkpoint_without_refining),
     (CHECKPOINT, 11): (12, _unchanged),  # only its config is of an older format
+    (CHECKPOINT, 12): (13, _unchanged),  # without an arrangement, no host has sent once, and auto has not compressed gradients
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -159,11 +160,13 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 6): (7, _unchanged),  # it lacks training.sharding
     (CONFIG, 7): (8, _unchanged),  # it lacks strategy.refines_steps
     (CONFIG, 8): (9, _unchanged),  # it lacks wandb's entity, name and tags, and its data.prompt is never a list
+    (CONFIG, 9): (10, _unchanged),  # it lacks strategy.compresses_gradients, and group_size and delay for gradients
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
     (ATTACH_STATE, 4): (5, _auto_without_refining),
     (ATTACH_STATE, 5): (6, _unchanged),  # without a lineage, nothing says that it is ahead of a run
+    (ATTACH_STATE, 6): (7, _unchanged),  # it has no arrangement, like a checkpoint of format 12
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (MEMBERS, 1): (2, _keys_by_number),
     (TOKENS, 1): (2, _unchanged),
