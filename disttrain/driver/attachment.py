@@ -250,6 +250,7 @@ class Attachment(Stepping):
             **weights,
             **lineage,
             **({"arrangement": self.strategy.arrangement} if isinstance(self.strategy, HasArrangement) else {}),
+            **({"trials_in_children": True} if self._trials is not None and self._trials.watches_children else {}),
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
             "backlog": self.strategy.backlog_state() if isinstance(self.strategy, ToleratesLateRounds) else None,
@@ -277,6 +278,8 @@ class Attachment(Stepping):
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
         self._expect_trial_steps()
+        if self._trials is not None and saved.get("trials_in_children"):
+            self._trials.watch_children()
         self.update_ddp_sync()
 
     def state_dict(self) -> dict[str, Any]:

@@ -197,8 +197,22 @@ def test_a_loop_that_calls_the_models_parts_gets_trial_steps_too(workers):
     assert all(torch.equal(*own) for own in workers(2, through_its_parts))
 
 
-def resumed(world, strategy, settings):
-    straight, first, again = (Loop(world, strategy, **settings) for _ in range(3))
+def in_functions(world):
+    loop = Loop(world, "econtrol", delay=1, in_ddp=False, find_unused_parameters=True)
+    loop.model = lambda x: nn.functional.linear(x, loop.module[0].weight)
+    with logged() as lines:
+        loop.train(range(4))
+    return str(lines)
+
+
+def test_a_loop_that_calls_no_module_is_warned_once(workers):
+    assert workers(2, in_functions)[0].count("delay=1 makes no trial steps") == 1
+
+
+def resumed(world, strategy, settings, calls_parts):
+    straight, first, again = (Loop(world, strategy, in_ddp=not calls_parts, **settings) for _ in range(3))
+    for loop in (straight, first, again) if calls_parts else ():
+        loop.model = loop.module.forward
     first.train(range(7))
     torch.save([first.module.state_dict(), first.optimizer.state_dict(), first.exchange.state_dict()], file := io.BytesIO())
     saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
@@ -214,9 +228,12 @@ def resumed(world, strategy, settings):
 AUTO_LATE = {"link": "500kbit", "step_time": "25ms", "adapts": False}
 
 
-@pytest.mark.parametrize(("strategy", "settings"), [("econtrol", {"delay": 1}), ("auto", AUTO_LATE)])
-def test_a_resume_with_a_mean_in_flight_is_bitwise(workers, strategy, settings):
-    found = workers(2, resumed, strategy, settings)
+@pytest.mark.parametrize(
+    ("strategy", "settings", "calls_parts"),
+    [("econtrol", {"delay": 1}, False), ("econtrol", {"delay": 1}, True), ("auto", AUTO_LATE, False)],
+)
+def test_a_resume_with_a_mean_in_flight_is_bitwise(workers, strategy, settings, calls_parts):
+    found = workers(2, resumed, strategy, settings, calls_parts)
     assert all(is_late for _, is_late in found)
     assert all(torch.equal(each, found[0][0][0]) for results, _ in found for each in results)
 

@@ -38,10 +38,12 @@ def run_script(*overrides):
     assert end.value.code == 0
 
 
-@pytest.mark.parametrize("strategy", ["ddp", pytest.param("local", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("strategy", ["ddp", *(pytest.param(each, marks=pytest.mark.slow) for each in ("local", "econtrol"))])
 def test_the_example_script_trains_stops_and_resumes_exactly(launched, tmp_path, strategy):
+    late = ["strategy.delay=1"] * (strategy == "econtrol")
+
     def overrides(name, *more):
-        return (f"run.directory={tmp_path / name}", f"strategy.name={strategy}", *more)
+        return (f"run.directory={tmp_path / name}", f"strategy.name={strategy}", *late, *more)
 
     launched(2, run_script, *overrides("straight"))
     launched(2, run_script, *overrides("halves", "training.stop_after=130", "recording.report=false"))

@@ -31,7 +31,8 @@ class TrialSteps:
         self._module, self._strategy, self._parameters, self._undo = module, strategy, parameters, undo
         self._common: dict[str, Tensor] = {}
         self._is_applied = False
-        self._misses = 0
+        self._misses = 0  # steps whose passes had no trial step, although the children are watched
+        self.watches_children = False
         self._watch_passes_of([module])
         take_back = UncopiedHook(lambda *_: self.take_back())  # a forward pass may have had no step
         undo.callback(module.register_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
@@ -42,6 +43,12 @@ class TrialSteps:
         hook = UncopiedHook(uncompiled(self._before_forward))
         for each in modules:
             self._undo.callback(each.register_forward_pre_hook(hook, prepend=True).remove)  # before FSDP gathers
+
+    def watch_children(self) -> None:
+        """Serves a loop that calls the model's parts, as Lightning may. These hooks would break a compiled model's graph."""
+        if not self.watches_children:
+            self.watches_children = True
+            self._watch_passes_of(self._module.children())
 
     @property
     def _late(self) -> LateGradients:
@@ -79,12 +86,11 @@ class TrialSteps:
             self.take_back()
             return
         self._common = {name: each.clone() for name, each in self._weights().items()}
-        self._misses += any(parameter.grad is not None for parameter in self._parameters().values())
-        if self._misses == 1:  # a loop may call the model's parts, as Lightning does
-            self._watch_passes_of(self._module.children())
-            self._misses += 1
-        elif self._misses == 3:
-            self._misses += 1
+        if all(parameter.grad is None for parameter in self._parameters().values()):
+            return
+        self._misses += self.watches_children
+        self.watch_children()
+        if self._misses == 1:
             logger.warning("the loop calls neither the model nor one of its children, so delay=1 makes no trial steps, and "
                            "learns less: call model(...), or set delay=0")  # fmt: skip
 

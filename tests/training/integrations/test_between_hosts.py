@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch.utils.data import DataLoader
 
 import disttrain
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import is_sharded
+from disttrain.core.versions import Format
 from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig, SOAPConfig
 from disttrain.training.checkpoint.state import TrainingState
 from tests.hosts import PORT, internet as internet
@@ -62,8 +64,10 @@ def test_hosts_send_once_without_a_setting_equal_their_simulation_and_resume_bit
 def as_an_earlier_release(*arguments):
     """It had no groups, relayed no parts, and saved no arrangement."""
     from disttrain.strategies.compressed import Compressed
+    from disttrain.training.checkpoint import store
     from disttrain.worlds.hosts import Hosts
 
+    store.CHECKPOINT = Format("checkpoint", 12)
     begin = Compressed.begin
     Hosts.group_size, Compressed.arrangement = 1, {}
     Compressed.begin = lambda self, *given: (setattr(self, "_relays_parts", False), begin(self, *given))[1]
@@ -228,6 +232,50 @@ def on_one_host(folder):
 @slow
 def test_a_sharded_trainer_refuses_rounds_and_a_single_host(launched, tmp_path):
     launched(2, on_one_host, tmp_path)
+
+
+def with_lightning(folder, shards, checkpoint):
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.strategies import ModelParallelStrategy
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = network()
+
+        def configure_model(self):
+            if shards and not is_sharded(self.net[0].weight):
+                sharded(self.net, mesh_of(2, 2))
+
+        def training_step(self, *_):  # a resumed Lightning would not go on with the same batches
+            return loss_of(self.net, torch.randn(8, 16, generator=torch.Generator().manual_seed(4 * self.global_step + rank())))
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+    options = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "use_distributed_sampler": False}
+    options |= {"strategy": ModelParallelStrategy(4, 1) if shards else "ddp", "devices": 2, "num_nodes": 2}
+    each = lightning.Trainer(
+        accelerator="cpu", max_steps=8, callbacks=[ModelCheckpoint(folder, "{step}", save_top_k=-1)], **options
+    )
+    exchange, model = disttrain.attach(each, strategy="econtrol", delay=1), Model()
+    each.fit(model, DataLoader(range(4)), ckpt_path=checkpoint)
+    assert exchange.traffic.host_bytes > 0 or (shards and rank() % 2), "the first process of a sharded worker sends"
+    return digest(model.net)
+
+
+def lightning_in_turn(folder, shards):
+    quiet()
+    os.environ |= {"LOCAL_RANK": str(rank() % 2), "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": str(rank() // 2)}
+    return {with_lightning(folder, shards, checkpoint) for checkpoint in (None, folder / "step=4.ckpt")}
+
+
+@slow
+@pytest.mark.parametrize("shards", [False, True], ids=["ddp", "hybrid"])
+def test_lightning_on_two_hosts_ends_with_one_model_and_resumes_bitwise(launched, tmp_path, shards):
+    (result,) = set.union(*launched(4, lightning_in_turn, tmp_path, shards))
+    assert result != digest(network())
 
 
 # --- the kernel's count ------------------------------------------------------------------------------------------------------
