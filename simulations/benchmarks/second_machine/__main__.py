@@ -11,9 +11,11 @@ real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
 
 With gradients in few bits and DDP's own recipe, on a link that carries them:
 
-gradients  The share with 2 bits, with 2 bits a step late, and with 1 bit.
-rules      The same for econtrol and ef21.
-eight      The same for eight workers.
+gradients    The share with 2 bits, with 2 bits a step late, and with 1 bit.
+econtrol     The same for that strategy, at its defaults.
+ef21         The same for that one.
+eight        The same for eight workers.
+all_weights  One run of SmolLM2-135M-Instruct, with all of its weights.
 
 Workers are simulated, and times follow from bytes. Every method is tuned on one seed, and measured on three others. methods.py
 has the candidates, and docs/explanations/second_machine.md the results.

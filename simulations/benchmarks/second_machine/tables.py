@@ -6,11 +6,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
+from disttrain.cli.comparing.results import share_of_gain
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
-from simulations.benchmarks.second_machine.methods import GRADIENTS, RIVALS, RULES, THIN, THINNEST, TWO_BITS, WIDE, Method
-from simulations.benchmarks.second_machine.study import NotMeasured, Study
-from simulations.benchmarks.second_machine.tasks import CASES, GROWING, OF_EIGHT, REAL, Case
+from simulations.benchmarks.second_machine.methods import GRADIENTS, RIVALS, THIN, THINNEST, TWO_BITS, WIDE, Method
+from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
+from simulations.benchmarks.second_machine.tasks import ALL_OF_A_REAL_MODEL, CASES, GROWING, OF_EIGHT, REAL, Case
 from simulations.benchmarks.second_machine.training import Training, train
 from simulations.shared.gain import share_with_range
 from simulations.shared.tables import markdown
@@ -85,6 +86,13 @@ def of_gradients(strategies: Mapping[str, str], workers: int = 2) -> dict[str, C
     }
 
 
+def one_run(study: Study, case: Case) -> str:
+    """A real model takes too long for a search and for several seeds. All three have the case's rate."""
+    alone, ddp = (methods.plain(case, machines)[0]._replace(lr=case.first_rate, seed=SEEDS[0]) for machines in (1, 2))
+    losses = [study.outcome(each).loss for each in (alone, ddp, ddp._replace(strategy=TWO_BITS, workers=2))]
+    return f"{', '.join(f'{each:.4f}' for each in losses)}: {share_of_gain(*losses):.2f}"
+
+
 def at(budget: float) -> str:
     return f"at {budget:g} bit{'s' * (budget != 1)}"
 
@@ -116,8 +124,10 @@ TABLES = {
     "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
     "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
     "gradients": Table(CASES, of_gradients(GRADIENTS)),
-    "rules": Table(CASES[:1], of_gradients(RULES)),
+    "econtrol": Table([CASES[0], *CASES[3:]], of_gradients({"`econtrol`": "name=econtrol"})),
+    "ef21": Table(CASES[:1], of_gradients({"`ef21`": "name=ef21"})),
     "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),
+    "all_weights": Table([ALL_OF_A_REAL_MODEL], {"losses alone, with DDP and in 2 bits: the share": one_run}),
 }
 
 

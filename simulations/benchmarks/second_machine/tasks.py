@@ -42,6 +42,9 @@ TASKS = {
     "lora": Task("LoRA", small_pythia.settings(rank=8), steps=256, samples=8, validation_samples=768),
     "smollm": Task("SmolLM2", (f'data.paths=["{FUNCTIONS}"]',), steps=48, samples=2, validation_samples=96, config=TEMPLATE),
 }
+TASKS["smollm_all"] = TASKS["smollm"]._replace(
+    title="SmolLM2, all weights", settings=(*TASKS["smollm"].settings, "model.lora=null")
+)
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon", "cosmos": "COSMOS"}
 
 
@@ -81,3 +84,5 @@ PICTURED = CASES[0]
 GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 4e-3, tuned_on="scratch128"))
 REAL = Case("smollm", "adamw", 8e-4)
 OF_EIGHT = Case("short", "muon", 8e-3)
+ALL_OF_A_REAL_MODEL = Case("smollm_all", "adamw", 2e-5)
+"""It has the rate that the template advises for all weights."""
