@@ -3,8 +3,8 @@
     python -m simulations.benchmarks.bench_gradient_coding [--width 2048] [--compile]
 
 On one CPU core it times a worker's part of an exchange between two, for a transformer's layer, against a copy of the gradient.
-On the tests' simulated GPU it counts the launches and the host's waits for a stack of matrices. --compile also counts the kernels
-that torch.compile makes of the same functions, for the CPU.
+On the tests' simulated GPU it counts the launches and the host's waits for a stack of matrices. --compile also counts them with
+torch.compile: the kernels that it makes of the pure functions for the CPU, and the launches around those functions.
 """
 
 import argparse
@@ -12,13 +12,14 @@ import time
 from collections.abc import Callable
 from functools import partial
 from statistics import median
+from typing import Any
+from unittest.mock import patch
 
 import torch
 
 from disttrain.cli.planning.prediction import EventRecordingWorld
 from disttrain.compression import RowColumn
-from disttrain.compression.base import Recurrence
-from disttrain.compression.row_column import bands
+from disttrain.compression.row_column import in_torch
 from disttrain.core.parameters import lay_out
 from disttrain.strategies import CompressedConfig, EControlConfig, EF21Config, StrategyConfig
 from disttrain.worlds.process.start import start_cpu
@@ -55,22 +56,33 @@ def copies(config: StrategyConfig, width: int) -> tuple[float, float]:
     return median(ours / plain for ours, plain in pairs), 1e9 * median(ours for ours, _ in pairs) / g.numel()
 
 
-def launches(config: StrategyConfig) -> tuple[int, int]:
-    """Returns the launches, and the host's waits inside the compressor and the feedback."""
-    with FakeCuda() as gpu:
+def launches(config: StrategyConfig, compiles: bool) -> list[int]:
+    """Returns the host's waits inside the compressor and the feedback, the launches, and perhaps those with torch.compile."""
+    calls = []
+
+    def noted(function: in_torch.Function, *arguments: Any) -> Any:
+        before = gpu.kernels.total()
+        result = function(*arguments)
+        calls.append((function, [getattr(each, "host", each) for each in arguments], gpu.kernels.total() - before))
+        return result
+
+    with FakeCuda() as gpu, patch.object(in_torch, "_call", noted):
         exchange, _ = exchange_of(config, [(256, 256)] * 8, "cuda")
-        gpu.kernels.clear()
+        gpu.forget()
         exchange()
-    return gpu.kernels.total(), sum("compression/" in wait for wait in gpu.waits)
+    counts = [sum("compression/" in wait for wait in gpu.waits), gpu.kernels.total()]
+    if compiles:
+        counts.append(gpu.kernels.total() + sum(compiled_kernels(function, given) - plain for function, given, plain in calls))
+    return counts
 
 
-def compiled_kernels() -> int:
+def compiled_kernels(function: in_torch.Function, arguments: list[Any]) -> int:
     from torch._inductor import config, metrics
 
-    g = torch.randn(2, 4, 128, 256)
+    torch.compiler.reset()
+    metrics.reset()
     with config.patch(force_disable_caches=True):
-        payload, finite, *_ = torch.compile(bands.encode_with_feedback, fullgraph=True)(g, g / 2, None, Recurrence(0.9, 0.9), 2)
-        torch.compile(bands.decode, fullgraph=True)(payload, finite[..., None, None], 128, 256, 2)
+        torch.compile(function, fullgraph=True)(*arguments)
     return int(metrics.generated_kernel_count)
 
 
@@ -81,12 +93,11 @@ def main() -> None:
     options = parser.parse_args()
     start_cpu(threads=1, local_world_size=1)
     rows = [
-        (name, "{:.1f} ({:.1f} ns)".format(*copies(each, options.width)), *map(str, launches(each)))
+        (name, "{:.1f} ({:.1f} ns)".format(*copies(each, options.width)), *map(str, launches(each, options.compile)))
         for name, each in RULES.items()
     ]
-    print(markdown(("strategy", "copies on a CPU core", "launches on a GPU", "waits of the host"), rows))
-    if options.compile:
-        print(f"torch.compile makes {compiled_kernels()} kernels of coding, feedback and decoding")
+    heads = "strategy", "copies on a CPU core", "waits for a GPU", "launches", "with `torch.compile`"
+    print(markdown(heads[: len(rows[0])], rows))
 
 
 if __name__ == "__main__":

@@ -25,25 +25,25 @@ COLUMN_SHIFT, COLUMN_BIAS = 20, (127 - 26) * 8
 def encode(x: Tensor, bits: int) -> tuple[Tensor, Tensor, Tensor]:
     """Codes float32 bands. Returns their bytes ``[..., band_bytes]``, their rows' norms, and what the bytes decode to."""
     norms = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
-    is_live = norms > LEAST_NORM
-    unit = x / torch.where(is_live, norms, torch.inf)
+    unit = x / F.threshold(norms, LEAST_NORM, torch.inf)
     column_bits = torch.linalg.vector_norm(unit, dim=-2, keepdim=True).view(torch.int32)
     column_bytes = ((column_bits + ((1 << COLUMN_SHIFT - 1) - (COLUMN_BIAS << COLUMN_SHIFT))) >> COLUMN_SHIFT).clamp(0, 255)
     columns = _column_scales(column_bytes)
 
-    where_not_zero = torch.where(x == 0, 0.0, columns)
-    has_zeros = (where_not_zero != columns).any(-1, keepdim=True) & is_live
-    factors = torch.linalg.vector_norm(where_not_zero, dim=-1, keepdim=True) / SPACING[bits]
+    where_not_zero = columns * (x != 0)
+    has_zeros = (where_not_zero != columns).any(-1, keepdim=True) & (norms > LEAST_NORM)
+    factors = torch.linalg.vector_norm(where_not_zero, dim=-1, keepdim=True)
     if bits == 1:  # beside zero there is one level, so a row with zeros sends its stronger sign
         factors = torch.where(has_zeros & ((unit * unit.abs()).sum(-1, keepdim=True) < 0), -factors, factors)
     centres = _centres(has_zeros, bits)
-    integers = torch.addcmul(centres, unit / columns.clamp_min(LEAST_NORM), factors).round().clamp(0, 2**bits - 1)
+    places = torch.addcmul(centres, unit / columns.clamp_min(LEAST_NORM), factors, value=1 / SPACING[bits])
+    integers = places.round().clamp(0, 2**bits - 1)
 
     levels = (integers - centres) * columns
     fitted = norms * (unit * levels).sum(-1, keepdim=True) / levels.square().sum(-1, keepdim=True).clamp_min(LEAST_NORM)
     row_words = ((fitted.view(torch.int32) + 0x10000) >> 16) & -2 | has_zeros  # a bfloat16 whose last bit is the flag
-    parts = (row_words & 255, row_words >> 8, column_bytes, _packed(integers.to(torch.uint8), bits))
-    payload = torch.cat([part.flatten(-2).to(torch.uint8) for part in parts], dim=-1)
+    scales = torch.cat([each.flatten(-2) for each in (row_words, row_words >> 8, column_bytes)], dim=-1).to(torch.uint8)
+    payload = torch.cat([scales, _packed(integers.to(torch.uint8), bits).flatten(-2)], dim=-1)
     return payload, norms, levels * (row_words << 16).view(torch.float32)
 
 
@@ -63,18 +63,18 @@ def decode(payload: Tensor, finite: Tensor, height: int, columns: int, bits: int
     """Expands bands ``[..., band_bytes]`` to floats. They are NaN unless ``finite``, which broadcasts against them."""
     scales = payload[..., : 2 * height + columns].int()
     low, high = scales[..., :height, None], scales[..., height : 2 * height, None]
-    rows = torch.where(finite, (high << 24 | low << 16).view(torch.float32), torch.nan)
+    rows = torch.where(finite, (torch.add(low, high, alpha=256) << 16).view(torch.float32), torch.nan)
     integers = _unpacked(payload[..., 2 * height + columns :].unflatten(-1, (height, -1)), bits)[..., :columns]
     return (integers - _centres(low & 1, bits)) * _column_scales(scales[..., None, 2 * height :]) * rows
 
 
 def _column_scales(column_bytes: Tensor) -> Tensor:
-    return ((column_bytes + COLUMN_BIAS) << COLUMN_SHIFT).view(torch.float32) * column_bytes.sign()
+    return F.threshold(((column_bytes + COLUMN_BIAS) << COLUMN_SHIFT).view(torch.float32), 2.0**-26, 0.0)
 
 
 def _centres(has_zeros: Tensor, bits: int) -> Tensor:
     """Returns the integer that stands for zero in a row with zeros. In other rows, zero lies between two levels."""
-    return (2**bits - 1) / 2 - 0.5 * has_zeros.float()
+    return torch.rsub(has_zeros.float(), (2**bits - 1) / 2, alpha=0.5)
 
 
 def _packed(integers: Tensor, bits: int) -> Tensor:
