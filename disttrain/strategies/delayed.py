@@ -7,8 +7,8 @@ A gradient at the common model would lack the mean in flight, which ruins AdamW.
 step*, its own guess of that mean's update: see `optim/trial_steps.py`. The driver adds the trial step before a forward pass, and
 takes it back before the optimizer's step. Between steps, the model is the common one.
 
-The first step waits for its mean, which the second one uses again, and the last step's mean is never used. So the optimizer steps
-whenever the loop does, and the schedule stays as it is.
+The first steps wait for their means, because Adam's first updates are large and hard to guess. The last of these means is used
+twice, and the last step's mean never. So the optimizer steps whenever the loop does, and the schedule stays as it is.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,7 +44,8 @@ class Delayed(HasArrangement, HasBlocks, MayDelayGradients, Strategy):
         super().begin(x, layout, world, seed)
         self.inner.context = self.context
         self.inner.begin(x, layout, world, seed)
-        self.late_gradients = LateGradients(torch.zeros_like(x), torch.zeros_like(x, dtype=torch.bfloat16))
+        waits_left = torch.full((1, 1), self.config.delay_after, device="cpu")
+        self.late_gradients = LateGradients(torch.zeros_like(x), torch.zeros_like(x, dtype=torch.bfloat16), waits_left)
         self._pending = Pending([layout.d], x[:1], InFlight.take)
 
     def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
@@ -54,6 +55,8 @@ class Delayed(HasArrangement, HasBlocks, MayDelayGradients, Strategy):
             unit.flat(own).copy_(gradient)
         assert self.inner.gradients is not None
         self._pending.post(0, self.inner.gradients.start(self._average, own))
+        if self.late_gradients.waits_left.sub_(1).clamp_(min=0):
+            mean = self._pending.take(0)
         if mean is None:
             self.settle()
             mean = self._pending.state["landed"].to(own.device, copy=True)
@@ -78,7 +81,7 @@ class Delayed(HasArrangement, HasBlocks, MayDelayGradients, Strategy):
 
     @property
     def shared(self) -> dict[str, Tensor]:
-        return self.inner.shared | self._pending.state
+        return self.inner.shared | self._pending.state | {"waits_left": self.late_gradients.waits_left}
 
     @property
     def local(self) -> dict[str, Tensor]:

@@ -85,6 +85,8 @@ class InGroupsConfig(GradientConfig):
     delay: Literal[0, 1] = 0
     """1: each mean is applied a step later, so that its whole exchange is hidden behind that step. Workers meanwhile make a trial
     step of their own. It needs 14 more bytes for each parameter."""
+    delay_after: int = Field(16, ge=1)
+    """Under a delay, the first steps that wait for their own mean. With fewer, a high learning rate may do lasting harm."""
 
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size or 1)

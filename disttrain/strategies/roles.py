@@ -185,12 +185,14 @@ class HasArrangement(ABC):
 
 
 class LateGradients(NamedTuple):
-    """The vectors ``[L, d]`` from which the driver makes trial steps: see `delayed.py`."""
+    """What the driver needs for trial steps: see `delayed.py`. The vectors are ``[L, d]``."""
 
     own: Tensor
     """The workers' own gradients of the last step. They are lent to an exchange."""
     trial: Tensor
     """The change of the weights at which the next gradients are taken. The driver writes it."""
+    waits_left: Tensor
+    """The steps ``[1, 1]`` that will still wait for their own mean. The driver writes no trial step until none is left."""
 
 
 class MayDelayGradients:

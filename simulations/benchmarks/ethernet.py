@@ -19,8 +19,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from disttrain.core.quantities import PAYLOAD_SHARE
+from disttrain.core.quantities import PAYLOAD_SHARE, parse_bit_rate
 from disttrain.recording.run_folder import read_metrics, read_object
+from disttrain.strategies import CompressedConfig
 from simulations.shared.emulated_runs import EmulatedRun
 from simulations.shared.learning_rates import TUNING_SEED, best_rate
 from simulations.shared.places import CONFIGS, ROOT
@@ -64,6 +65,7 @@ class Runs(NamedTuple):
 
     def timed(self, strategy: str, bandwidth: str | None, turn: int = 0) -> EmulatedRun:
         command = "train" if bandwidth is None else f"emulate --bandwidth {bandwidth}"
+        strategy = strategy.replace("delay=1", "delay=1 delay_after=1")
         run = self._run(command, strategy, f"training.steps={TIMED_STEPS}", f"training.seed={turn}", "recording.log_every=2")
         return EmulatedRun(list(read_metrics(run / "metrics.jsonl")), {}, [])
 
@@ -98,7 +100,10 @@ def main() -> None:
     rows = []
     for (name, (strategy, lr)), timed in zip(methods.items(), medians, strict=True):
         loss, step = fmean(runs.loss(strategy, lr, seed) for seed in seeds), timed.step_seconds
-        waiting, ratio = timed.exposed_seconds / step, runs.more_steps(strategy, lr, rate, seeds) * step / free.step_seconds
+        sending = 8 * timed.wire_bytes / PAYLOAD_SHARE / parse_bit_rate(link)
+        start = sending * CompressedConfig().delay_after / runs.steps * ("delay=1" in strategy)  # these steps hide nothing
+        waiting, steps = timed.exposed_seconds / step, runs.more_steps(strategy, lr, rate, seeds)
+        ratio = (steps * step + start) / free.step_seconds
         rows.append((name, f"{lr:g}", f"{loss:.3f}", f"{1e3 * step:.0f} ms", f"{waiting:.0%}", f"{ratio:.2f}"))
     print(f"The link has {link}. Without it, a step of DDP takes {1e3 * free.step_seconds:.0f} ms.\n")
     print(markdown(("method", "rate", "loss", "step", "waiting", "time to DDP's loss, over DDP's without a network"), rows))

@@ -25,6 +25,7 @@ from tests.driver.loops import logged
 from tests.training.integrations.sites import loss_of, network
 
 TWO_BITS = {"compressor": RowColumn()}
+LATE = {"delay": 1, "delay_after": 4}
 slow = pytest.mark.slow
 
 
@@ -49,8 +50,8 @@ def test_groups_lie_inside_hosts_and_one_machine_has_none(names, size):
 
 
 def test_rows_equal_processes_in_groups_and_with_the_delay(parity):
-    configs = EControlConfig(group_size=2), CompressedConfig(**TWO_BITS, group_size=2, delay=1), EF21Config(delay=1)
-    parity(*(each.build for each in (*configs, DDPCastConfig(group_size=2, delay=1))), sizes=(4,))
+    configs = EControlConfig(group_size=2), CompressedConfig(**TWO_BITS, group_size=2, **LATE), EF21Config(**LATE)
+    parity(*(each.build for each in (*configs, DDPCastConfig(group_size=2, **LATE))), sizes=(4,))
 
 
 @slow
@@ -85,15 +86,15 @@ def test_what_a_group_sends_grows_neither_with_its_members_nor_with_the_groups()
 # --- the delay -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_late_mean_is_the_prompt_one_of_the_step_before_and_the_first_counts_twice():
-    prompt, late = (engine_of(EControlConfig(delay=delay), 2) for delay in (0, 1))
+def test_after_four_prompt_steps_a_late_mean_is_that_of_the_step_before():
+    prompt, late = (engine_of(EControlConfig(delay=delay, delay_after=4), 2) for delay in (0, 1))
     moves = {prompt: [], late: []}
-    for step in range(5):
+    for step in range(8):
         for engine, own in moves.items():
             engine.replicas.x.zero_()
             engine.step(gradients_for(engine, step))
             own.append(engine.replicas.x.clone())
-    assert torch.equal(torch.stack(moves[late]), torch.stack([moves[prompt][0], *moves[prompt][:-1]]))
+    assert torch.equal(torch.stack(moves[late]), torch.stack(moves[prompt][:4] + moves[prompt][3:-1]))
 
 
 @pytest.mark.parametrize(
@@ -121,8 +122,11 @@ def test_a_trial_step_is_the_optimizers_own_and_writes_no_state(build):
         torch.testing.assert_close(place.before + place.step, parameter.detach(), rtol=0, atol=1e-6)
 
 
-def test_other_optimizers_repeat_their_last_update():
-    engine = engine_of(EControlConfig(delay=1), 2)
+def test_other_optimizers_repeat_their_last_update_once_a_mean_is_in_flight():
+    engine = engine_of(EControlConfig(**LATE), 2)
+    for step in range(3):
+        engine.step(gradients_for(engine, step))
+        assert not engine.strategy.late_gradients.trial.any()
     before = engine.replicas.x.clone()
     engine.step(gradients_for(engine, 0))
     common = engine.replicas.x.clone()
@@ -164,8 +168,8 @@ class Loop:
 
 
 def between_steps(world):
-    loop, seen = Loop(world, "econtrol", delay=1, in_ddp=False), []
-    common = loop.train(range(4))
+    loop, seen = Loop(world, "econtrol", in_ddp=False, **LATE), []
+    common = loop.train(range(6))
     loop.module[0].register_forward_pre_hook(lambda *_: seen.append(loop.weights))
     with torch.no_grad():
         loop.model(loop.batch(0))
@@ -176,7 +180,7 @@ def between_steps(world):
     loop.model(loop.batch(0))
     loop.exchange.finish()
     assert torch.equal(loop.weights, common)
-    return common, seen[1], Loop(world, "econtrol", delay=1).train(range(4), passes=2)
+    return common, seen[1], Loop(world, "econtrol", **LATE).train(range(6), passes=2)
 
 
 def test_only_passes_with_gradients_see_a_trial_step_and_a_loop_may_accumulate_freely(workers):
@@ -188,9 +192,9 @@ def test_only_passes_with_gradients_see_a_trial_step_and_a_loop_may_accumulate_f
 
 
 def through_its_parts(world):
-    loop = Loop(world, "econtrol", delay=1, in_ddp=False)
+    loop = Loop(world, "econtrol", in_ddp=False, **LATE)
     loop.model = loop.module.forward  # which passes the module's own hooks by
-    return loop.train(range(6)), Loop(world, "econtrol", delay=1).train(range(6))
+    return loop.train(range(6)), Loop(world, "econtrol", **LATE).train(range(6))
 
 
 def test_a_loop_that_calls_the_models_parts_gets_trial_steps_too(workers):
@@ -198,7 +202,7 @@ def test_a_loop_that_calls_the_models_parts_gets_trial_steps_too(workers):
 
 
 def in_functions(world):
-    loop = Loop(world, "econtrol", delay=1, in_ddp=False, find_unused_parameters=True)
+    loop = Loop(world, "econtrol", in_ddp=False, find_unused_parameters=True, **LATE)
     loop.model = lambda x: nn.functional.linear(x, loop.module[0].weight)
     with logged() as lines:
         loop.train(range(4))
@@ -209,16 +213,16 @@ def test_a_loop_that_calls_no_module_is_warned_once(workers):
     assert workers(2, in_functions)[0].count("delay=1 makes no trial steps") == 1
 
 
-def resumed(world, strategy, settings, calls_parts):
+def resumed(world, strategy, settings, calls_parts, saved_after):
     straight, first, again = (Loop(world, strategy, in_ddp=not calls_parts, **settings) for _ in range(3))
     for loop in (straight, first, again) if calls_parts else ():
         loop.model = loop.module.forward
-    first.train(range(7))
+    first.train(range(saved_after))
     torch.save([first.module.state_dict(), first.optimizer.state_dict(), first.exchange.state_dict()], file := io.BytesIO())
     saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
     for each, state in zip((again.module, again.optimizer, again.exchange), saved, strict=True):
         each.load_state_dict(state)
-    results = straight.train(range(12)), first.train(range(7, 12)), again.train(range(7, 12))
+    results = straight.train(range(25)), *(each.train(range(saved_after, 25)) for each in (first, again))
     is_late = delays_gradients(again.exchange.strategy)
     for loop in (straight, first, again):
         loop.exchange.finish()
@@ -229,17 +233,17 @@ AUTO_LATE = {"link": "500kbit", "step_time": "25ms", "adapts": False}
 
 
 @pytest.mark.parametrize(
-    ("strategy", "settings", "calls_parts"),
-    [("econtrol", {"delay": 1}, False), ("econtrol", {"delay": 1}, True), ("auto", AUTO_LATE, False)],
+    ("strategy", "settings", "calls_parts", "saved_after"),
+    [("econtrol", LATE, False, 7), ("econtrol", LATE, False, 2), ("econtrol", LATE, True, 7), ("auto", AUTO_LATE, False, 22)],
 )
-def test_a_resume_with_a_mean_in_flight_is_bitwise(workers, strategy, settings, calls_parts):
-    found = workers(2, resumed, strategy, settings, calls_parts)
+def test_a_resume_under_the_delay_is_bitwise(workers, strategy, settings, calls_parts, saved_after):
+    found = workers(2, resumed, strategy, settings, calls_parts, saved_after)
     assert all(is_late for _, is_late in found)
     assert all(torch.equal(each, found[0][0][0]) for results, _ in found for each in results)
 
 
 def in_join(world):
-    loop = Loop(world, "econtrol", delay=1)
+    loop = Loop(world, "econtrol", **LATE)
     with pytest.raises(UserError, match=r"join\(\) cannot stand in for a worker under delay=1"), loop.model.join():
         loop.train(range(1))
 
@@ -247,7 +251,7 @@ def in_join(world):
 def test_join_and_elastic_runs_are_refused_with_the_delay(workers):
     workers(2, in_join)
     with pytest.raises(ValueError, match="delay=1 needs the same workers"):
-        EControlConfig(delay=1).check_elastic()
+        EControlConfig(**LATE).check_elastic()
 
 
 # --- steps that are not finite -----------------------------------------------------------------------------------------------
@@ -255,11 +259,11 @@ def test_join_and_elastic_runs_are_refused_with_the_delay(workers):
 
 def with_a_bad_step(world, settings, scales):
     loop = Loop(world, "econtrol", torch.amp.GradScaler("cpu") if scales else None, **settings)
-    loop.train(range(3))
+    loop.train(range(5))
     before = loop.errors
-    loop.train([3], factor=(1e38 if scales else torch.nan) if world.rank == world.size - 1 else 1.0)
+    loop.train([5], factor=(1e38 if scales else torch.nan) if world.rank == world.size - 1 else 1.0)
     torch.testing.assert_close(loop.errors, before, rtol=0, atol=0)
-    weights = loop.train(range(4, 8))
+    weights = loop.train(range(6, 10))
     assert not torch.equal(loop.errors["exchanges"], before["exchanges"])
     assert all(each.isfinite().all() for each in (weights, *loop.errors.values()))
     loop.exchange.finish()
@@ -267,7 +271,7 @@ def with_a_bad_step(world, settings, scales):
 
 
 @pytest.mark.parametrize("scales", [False, True], ids=["nan", "scaler"])
-@pytest.mark.parametrize("settings", [{"group_size": 2}, {"delay": 1}], ids=str)
+@pytest.mark.parametrize("settings", [{"group_size": 2}, LATE], ids=str)
 def test_a_bad_step_of_one_worker_leaves_no_trace_in_anybodys_errors(workers, settings, scales):
     first, *others = workers(4, with_a_bad_step, settings, scales)
     assert all(torch.equal(first, each) for each in others)
@@ -295,6 +299,7 @@ def under_auto(world, links):
         with logged() as lines:
             loop = Loop(world, "auto", **AUTO_LATE | settings)
             loop.train(range(6))
+            loop.exchange.strategy.settle()
             before = loop.exchange.traffic.wire_bytes
             weights = loop.train(range(6, 10))
             loop.exchange.strategy.settle()

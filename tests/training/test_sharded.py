@@ -26,7 +26,7 @@ SHARDED = "training.sharding=fsdp"
 ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}",)
 PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
 OTHER_ROUNDS = (
-    "auto, link: 1mbit, step_time: 1s",
+    "auto, link: 1mbit, step_time: 1s, compresses_gradients: false",
     "overlap_local_sgd, period: 4",
     "co2, period: 2, warmup_rounds: 1",
     "compressed, feedback: {name: econtrol}, reducer: gather",

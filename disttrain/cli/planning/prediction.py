@@ -25,7 +25,7 @@ from disttrain.strategies.auto.announcements import link_text
 from disttrain.strategies.auto.decision import BUCKET
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import delays_gradients, rounds_of
+from disttrain.strategies.roles import delays_gradients, late_gradients_of, rounds_of
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.world import InFlight, Lane, World, members_of
@@ -200,6 +200,8 @@ def rehearse(
     strategy.begin(x, layout, stage)
     if has_adam and isinstance(strategy, ThinLink):
         strategy.expect_adams_steps()
+    if (late := late_gradients_of(strategy)) is not None and not steps:
+        late.waits_left.fill_(1)  # only the first round may be untypical
     gradients = torch.randn_like(x) * 1e-3
     ends, clock = [], [time.thread_time()]  # this thread's CPU time, which other programs do not affect
     for _ in range(steps or ROUNDS * strategy.period):

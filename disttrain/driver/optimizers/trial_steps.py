@@ -97,6 +97,8 @@ class TrialSteps:
     def after_step(self, optimizer: Optimizer, factor: Tensor | float) -> None:
         """Computes the next trial step. ``factor`` would clip this worker's own gradient."""
         common, self._common = self._common, {}
+        if self._late.waits_left:
+            return
         gradients, steps, places, abroad = self._own_gradients(), self._steps(), {}, {}
         for name, parameter in self._parameters().items():
             before = common.get(name, shard_of(parameter))  # it may be trained only since this step

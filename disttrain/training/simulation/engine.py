@@ -99,7 +99,7 @@ class Engine:
         proceed = self.strategy.before_step()
         moves = finite if proceed else torch.zeros_like(finite)
         self.optimizer.step(gradients, moves, skipping)
-        if late is not None and common is not None and own_norms is not None:
+        if late is not None and common is not None and own_norms is not None and not late.waits_left:
             self.optimizer.write_trial_steps(common, late, self._clipping_factors(own_norms))
         self.non_finite = torch.where(moves, 0, self.non_finite + 1)
         if proceed:

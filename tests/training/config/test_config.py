@@ -258,6 +258,7 @@ def test_difference_names_what_changed(load):
         ("strategy.name", "ddp", "ddp_cast"),
         ("training.steps", 1500, 9),
         ("strategy.delay", None, 0),
+        ("strategy.delay_after", None, 16),
         ("strategy.dtype", None, "bf16"),
     ]
 

@@ -47,7 +47,7 @@ def console(folder):
 
 
 def test_hosts_send_once_without_a_setting_equal_their_simulation_and_resume_bitwise(launched, config, tmp_path):
-    late = ("strategy.name=econtrol", "strategy.delay=1", "optimizer={name: adamw}", *EQUAL)
+    late = ("strategy.name=econtrol", "strategy.delay=1", "strategy.delay_after=2", "optimizer={name: adamw}", *EQUAL)
     runs = [("straight", *late), ("halves", *late, STOP), ("halves", *late, RESUME), ("apart", *late, "strategy.group_size=1")]
     succeed(launched(4, in_turn, config, tmp_path, runs, (2, 2)))
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
@@ -102,7 +102,7 @@ def with_restored_norms(*arguments):
 @slow
 @pytest.mark.parametrize("hosts", [(2, 2, 2), (3,)], ids=["more hosts", "one host"])
 def test_other_hosts_adopt_the_feedback_of_groups(launched, config, tmp_path, hosts):
-    settings = ("strategy={name: econtrol, delay: 1}", *EQUAL)
+    settings = ("strategy={name: econtrol, delay: 1, delay_after: 2}", *EQUAL)
     succeed(launched(4, in_turn, config, tmp_path, [("straight", *settings), ("halves", *settings, STOP)], (2, 2)))
     norms = launched(sum(hosts), with_restored_norms, config, tmp_path, [("halves", *settings, RESUME)], hosts)
     assert all(own["error"] > 0 and own["estimate"] == own["mean_estimate"] > 0 for own in norms)
@@ -113,10 +113,10 @@ def test_other_hosts_adopt_the_feedback_of_groups(launched, config, tmp_path, ho
 @pytest.mark.parametrize(
     ("hosts", "strategy", "optimizer"),
     [
-        ((2, 1, 1), "econtrol, delay: 1", "cosmos, rank: 4"),
+        ((2, 1, 1), "econtrol, delay: 1, delay_after: 2", "cosmos, rank: 4"),
         pytest.param((2, 2), "econtrol", "cosmos, rank: 4", marks=slow),
         pytest.param((2, 2, 2), "compressed, compressor: {name: row_column}", "soap", marks=slow),
-        pytest.param((2, 2), "ddp_cast, delay: 1", "adamw", marks=slow),
+        pytest.param((2, 2), "ddp_cast, delay: 1, delay_after: 2", "adamw", marks=slow),
     ],
 )
 def test_sharded_hosts_learn_and_send_what_whole_ones_do_and_resume_bitwise(
@@ -165,7 +165,7 @@ def on_a_hybrid_mesh(world, optimizer, settings):
     ("optimizer", "settings"),
     [
         (COSMOSConfig(rank=1), {"strategy": "econtrol"}),
-        pytest.param(MuonConfig(), {"strategy": "ef21", "delay": 1}, marks=slow),
+        pytest.param(MuonConfig(), {"strategy": "ef21", "delay": 1, "delay_after": 2}, marks=slow),
         pytest.param(SOAPConfig(), {"strategy": "ddp"}, marks=slow),
         pytest.param(AdamWConfig(), {"strategy": "thin_link", "period": 3}, marks=slow),
     ],
@@ -203,7 +203,9 @@ def trainers_in_turn(folder, shards, optimizer, settings):
 
 @pytest.mark.new_processes
 @pytest.mark.parametrize(
-    ("optimizer", "settings"), [(None, {}), pytest.param(COSMOSConfig(rank=4), {"delay": 1}, marks=slow)], ids=["adamw", "late"]
+    ("optimizer", "settings"),
+    [(None, {}), pytest.param(COSMOSConfig(rank=4), {"delay": 1, "delay_after": 2}, marks=slow)],
+    ids=["adamw", "late"],
 )
 def test_a_sharded_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwise(launched, tmp_path, optimizer, settings):
     found = launched(4, trainers_in_turn, tmp_path, True, optimizer, settings)
@@ -259,7 +261,7 @@ def with_lightning(folder, shards, checkpoint):
     each = lightning.Trainer(
         accelerator="cpu", max_steps=8, callbacks=[ModelCheckpoint(folder, "{step}", save_top_k=-1)], **options
     )
-    exchange, model = disttrain.attach(each, strategy="econtrol", delay=1), Model()
+    exchange, model = disttrain.attach(each, strategy="econtrol", delay=1, delay_after=2), Model()
     each.fit(model, DataLoader(range(4)), ckpt_path=checkpoint)
     assert exchange.traffic.host_bytes > 0 or (shards and rank() % 2), "the first process of a sharded worker sends"
     return digest(model.net)
