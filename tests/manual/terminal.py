@@ -41,6 +41,8 @@ def trains_by_config(words):
 
 
 def shrunk(words):
+    if words[:2] == ["disttrain", "compare"] and "--steps" not in words:
+        return [*words, "--steps", "24"]
     if not trains_by_config(words):
         return words
     settings = FEW_ROUNDS if "federated" in words else FEW_STEPS

@@ -106,8 +106,7 @@ def test_other_hosts_adopt_the_feedback_of_groups(launched, config, tmp_path, ho
     succeed(launched(4, in_turn, config, tmp_path, [("straight", *settings), ("halves", *settings, STOP)], (2, 2)))
     norms = launched(sum(hosts), with_restored_norms, config, tmp_path, [("halves", *settings, RESUME)], hosts)
     assert all(own["error"] > 0 and own["estimate"] == own["mean_estimate"] > 0 for own in norms)
-    losses = [summary(tmp_path / name)["validation_loss"] for name in ("straight", "halves")]
-    assert losses[1] == pytest.approx(losses[0], abs=0.1)  # with two phases, the first steps lag a little
+    assert records(tmp_path / "halves", "loss") == pytest.approx(records(tmp_path / "straight", "loss"), rel=0.01)
 
 
 @pytest.mark.parametrize(

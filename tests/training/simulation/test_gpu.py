@@ -52,7 +52,7 @@ def compared_on_both(folder, capability):
     alone_in(folder)
     pool = PoolInThisProcess()
     pools.LocalPool = lambda log, may_use_gpus: pool
-    compare = "compare", "digits.yaml", "--keep-rate", "--steps", "16", "--link", "1mbit"
+    compare = "compare", "digits.yaml", "--keep-rate", "--steps", "16", "--link", "1mbit", "--step-time", "1ms"
     assert ended_with(*compare, "--output", "cpu") == 0
     pool.machines = Cluster("this machine", 2, gpus=1)
     with machine(FakeCuda(capability)):
