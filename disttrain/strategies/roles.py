@@ -185,7 +185,7 @@ class HasArrangement(ABC):
 
 
 class LateGradients(NamedTuple):
-    """What the driver needs for trial steps: see `delayed.py`. The vectors are ``[L, d]``."""
+    """The tensors from which the driver makes trial steps: see `delayed.py`. The vectors are ``[L, d]``."""
 
     own: Tensor
     """The workers' own gradients of the last step. They are lent to an exchange."""
