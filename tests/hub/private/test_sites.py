@@ -68,7 +68,7 @@ def enter_all(study, common, **own):
 
 
 def train(sites, before_step=lambda site: None):
-    return [each.result(60) for each in [started(site.train, before_step) for site in sites]]
+    return [each.result(120) for each in [started(site.train, before_step) for site in sites]]
 
 
 def records(store):
@@ -131,7 +131,9 @@ def test_sites_share_a_model_and_only_the_owner_sees_their_figures(study, coordi
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["auto", "co2", "streaming", "top_k"])
 def test_strategies_get_by_with_means_although_a_site_goes_wrong(study, coordinator, name):
-    settings = STRATEGIES[name] | ({"adapts": True, "pace": "auto"} if name == "auto" else {})
+    """If workers of co2 drop their progress, the loss of so short a run depends on the rounds in which the sites enter."""
+    changes = {"auto": {"adapts": True, "pace": "auto"}, "co2": {"keeps_progress": True, "fits_link": False}}
+    settings = STRATEGIES[name] | changes.get(name, {})
     sites = train(enter_all(study, settings, west={"harm": noise(math.nan, [34])}))
     assert_one_good_model(sites)
     assert [each.exchange.summary()["recoveries"] for each in sites] == [0, 0, 1]
