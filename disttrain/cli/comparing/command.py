@@ -27,6 +27,7 @@ from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 ENDING_SECONDS = 4.0
 """The part of a budget that is kept for ending the processes and drawing the page."""
+WITHOUT_SEARCH = ". --keep-rate omits the search of rates, and takes less than half the time"
 
 
 @dataclass(frozen=True)
@@ -149,7 +150,8 @@ def _announce_work(study: Study, asked: Conditions, budget: float, at_once: int,
     if cuts:
         logger.info(f"to fit the budget, {' and '.join(cuts)}")
     if known := len({job for job in study.jobs() if isinstance(job, TrainingJob) and study.runner.outcome(job) is not None}):
-        logger.info(f"reusing {known} trainings of {folder}. If your code has changed since, remove that folder first")
+        reused = f"{known} training{'s' * (known > 1)} of {folder}"
+        logger.info(f"reusing {reused}. If your code or your machine has changed since, remove that folder first")
     number, seconds = sizing.trainings_left(study)
     if not number:
         return
@@ -158,14 +160,19 @@ def _announce_work(study: Study, asked: Conditions, budget: float, at_once: int,
     logger.info(
         f"about {number} trainings, {at_once} at a time on {machines.place}, will take about {readable_seconds(seconds)}{limit}"
     )
-    if sizing.seconds_of_training(study.trainings[DDP], chosen.workers) > budget:
-        logger.warning("one training takes longer than the whole budget: raise --budget, or lower --steps")
-    elif seconds > budget:
-        logger.warning("the budget will end before the last rows; the same command then continues with them")
+    left = max(0.0, study.runner.seconds_left)
+    if sizing.seconds_of_training(study.trainings[DDP], chosen.workers) > left:
+        logger.warning("one training takes longer than the rest of the budget: raise --budget, or lower --steps")
+    elif seconds > left:
+        logger.warning(
+            f"only {readable_seconds(left)} of the budget are left, so it will end before the last rows; "
+            f"the same command then continues with them{WITHOUT_SEARCH * chosen.searches}"
+        )
 
 
 def _say_how_to_continue(study: Study, asked: Conditions, was_stopped: bool) -> None:
     chosen = study.conditions
     options = f" --steps {chosen.steps}" + " --keep-rate" * (not chosen.searches)
     to_keep = f". If you change the budget, add{options}" * (chosen != asked or not was_stopped)
-    logger.info(f"{'stopped' if was_stopped else 'the budget has ended'}; to continue, give the same command again{to_keep}")
+    cause, sooner = ("stopped", "") if was_stopped else ("the budget has ended", WITHOUT_SEARCH * chosen.searches)
+    logger.info(f"{cause}; to continue, give the same command again{to_keep}{sooner}")

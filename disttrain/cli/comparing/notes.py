@@ -14,6 +14,8 @@ LOG = "trainings.log"
 """The file with the messages and tracebacks of all trainings."""
 SAME_BYTES = 0.95
 """A row that sends this share of DDP's bytes saves none."""
+FEW_SAMPLES = 16
+"""Losses on fewer held-out samples get a note. The difference between seeds does not show how much the samples matter."""
 
 
 def notes_on(results: ComparisonResults, conditions: Conditions) -> list[Note]:
@@ -51,7 +53,7 @@ def _harm(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Not
         yield "gain", "in so few steps, ddp is not clearly better than one worker alone, so shares mean nothing: raise --steps"
     for row in (each for each in rows if each.workers != 1 and each is not ddp):
         assert row.loss is not None
-        if row.loss > alone.loss + noise:
+        if row.loss > max(alone.loss, ddp.loss) + noise:
             yield "harm", f"{listed([row])} ends worse than one worker alone, with {row.loss:.3f} against {alone.loss:.3f}"
         elif ddp.loss + noise < alone.loss < row.loss + noise:
             yield "harm", f"{listed([row])} ends no better than one worker alone, with {row.loss:.3f} against {alone.loss:.3f}"
@@ -61,7 +63,7 @@ def _harm(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Not
 
 
 def _noise(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Note]:
-    if (noise := results.noise) is None:
+    if (noise := results.noise) is None or len(rows) < 2:
         return
     groups: list[list[RowResult]] = []
     for row in sorted(rows, key=lambda row: row.loss or 0.0):
@@ -106,7 +108,8 @@ def _inequalities(results: ComparisonResults, rows: Sequence[RowResult]) -> Iter
         cure = "Hold out at least one whole batch, and let the rows' batch sizes divide it"
         yield "samples", f"the loss of {listed(fewer)} is not on the same held-out samples as that of ddp. {cure}"
     clearly_better = (ddp.loss or 0.0) - (results.noise or 0.0)
-    if ahead := [row for row in rows if row.optimizer == ddp.optimizer and (row.loss or 0.0) < clearly_better]:
+    strategies = [row for row in rows if row.optimizer == ddp.optimizer and row.workers != 1]
+    if ahead := [row for row in strategies if (row.loss or 0.0) < clearly_better]:
         cause = "A strategy's own momentum can do that, and may help one worker too"
         yield "gain", f"the loss of {listed(ahead)} is below that of ddp. {cause}"
     if others := [row for row in rows if row.optimizer != results[DDP].optimizer and row.workers != 1 and row.share is not None]:
@@ -132,6 +135,9 @@ def _method(results: ComparisonResults, conditions: Conditions) -> Iterator[Note
             "time",
             f"the last column assumes that {gain}. Rows that would need over {2**MOST_DOUBLINGS} times the steps have none",
         )
+    if (samples := results[DDP].validated_samples or FEW_SAMPLES) < FEW_SAMPLES:
+        cure = "hold out more data, or raise training.validation_batches"
+        yield "validation", f"the losses are on only {samples} held-out sample{'s' * (samples > 1)}: {cure}"
     if conditions.own.is_sharded:
         yield "sharding", (
             "each worker is a host, and the command below starts only one. ddp is timed as if each host had a whole model: "

@@ -69,8 +69,12 @@ class Runner(Outcomes):
         """The jobs that have been started and have not ended, with the time of their start."""
 
     @property
+    def seconds_left(self) -> float:
+        return self._deadline - time.monotonic()
+
+    @property
     def must_stop(self) -> bool:
-        return bool(self._stop_request) or time.monotonic() >= self._deadline
+        return bool(self._stop_request) or self.seconds_left <= 0
 
     def run_again(self, job: Job[R]) -> R | Failure | None:
         """Runs one job, even if its outcome is known. Returns None if it was stopped."""

@@ -113,7 +113,15 @@ def test_a_budget_shortens_the_trainings_and_then_omits_the_search(compared, poo
     result = compared("--row", "ddp", "training.steps=1000", "--step-time", "1s", *options)
     assert (result.figures["steps"], result.figures["searches_rates"]) == (steps, searches)
     assert ("to fit the budget" in result.messages) == ((steps, searches) != (256, True))
-    assert ("one training takes longer than the whole budget" in result.messages) == (steps == 64)
+    assert ("one training takes longer than the rest of the budget" in result.messages) == (steps == 64)
+
+
+@pytest.mark.usefixtures("slow_steps")
+def test_a_slow_start_that_leaves_too_little_of_the_budget_is_told_before_the_trainings(compared, pool, monkeypatch):
+    monkeypatch.setattr(runner, "time", type("Clock", (), {"monotonic": lambda: time.monotonic() + 300 * len(pool.ran)}))
+    result = compared("--row", "ddp", "training.steps=1000", "--step-time", "1s", "--budget", "10min")
+    assert re.search(r"only 4m\d+s of the budget are left.*--keep-rate", result.messages)
+    assert re.search(r"the budget has ended.*--keep-rate", result.messages)
 
 
 def test_at_the_end_of_the_budget_the_table_has_the_rows_that_are_whole(compared, pool, monkeypatch):

@@ -61,6 +61,20 @@ def test_a_row_that_beats_ddp_is_explained():
     assert notes["gain"].startswith("the loss of ahead is below that of ddp")
 
 
+def test_where_one_worker_beats_ddp_no_strategy_is_blamed_or_credited():
+    notes = notes_on(results(alone=(1.8, 11, 0), same=(2.0, 11, 1)), CONDITIONS)
+    (verdict,) = [sentence for label, sentence in notes if label in ("gain", "harm")]
+    assert "raise --steps" in verdict
+
+
+@pytest.mark.parametrize("samples", [2, 16])
+def test_few_held_out_samples_get_a_note(samples):
+    found = results()
+    for row in found.rows:
+        row.validated_samples = samples
+    assert ("validation" in dict(notes_on(found, CONDITIONS))) == (samples == 2)
+
+
 def test_no_row_is_accused_where_ddp_itself_gains_nothing():
     labels = [label for label, _ in notes_on(results(alone=(2.01, 11, 0), same=(2.0, 11, 1)), CONDITIONS)]
     assert "gain" in labels
