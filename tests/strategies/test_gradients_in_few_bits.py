@@ -2,6 +2,7 @@
 
 import copy
 import io
+import time
 
 import pytest
 import torch
@@ -325,3 +326,19 @@ def test_auto_takes_the_cheapest_gradients_that_the_link_suits_and_says_that_the
     for text, _, _ in first[len(ways) :]:
         assert "has chosen thin_link" in text
         assert "recipe stays" not in text
+        assert "fastest worker" not in text
+
+
+def at_uneven_speeds(world):
+    with logged() as lines:
+        loop = Loop(world, "auto", link="10gbit", adapts=False)
+        loop.module.register_forward_hook(lambda *_: time.sleep(0.2 * world.rank))
+        loop.train(range(6))
+        loop.exchange.finish()
+    return str(lines)
+
+
+def test_auto_says_why_uneven_workers_get_rounds_on_a_fast_link(workers):
+    text = workers(2, at_uneven_speeds)[0]
+    assert "has chosen thin_link" in text
+    assert "so it would wait for gradients" in text

@@ -75,6 +75,14 @@ class ChoiceAnnouncer:
         world = self._strategy.world
         return bool(self._estimates.measures.step) and logs_for_host(world) and (world.size > 1 or world.elastic)
 
+    @property
+    def _are_too_uneven_for_gradients(self) -> bool:
+        """Whether the link would suit gradients, but the workers' speeds do not."""
+        load, measures, link = self._estimates.load, self._estimates.measures, self._estimates.link
+        if load.elastic or load.cheapest_gradients(link, measures.step, measures.step) is None:
+            return False
+        return load.cheapest_gradients(link, measures.step, measures.fastest_step) is None
+
     def announce(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
         """Logs a choice and its reason: the link's speed if ``is_by_the_link``, and otherwise the duration of exchanges."""
         self.has_announced = True
@@ -91,6 +99,8 @@ class ChoiceAnnouncer:
             found.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
         elif chosen.rounds is not None:
             found.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
+        if chosen.rounds is not None and self._are_too_uneven_for_gradients:
+            found.append(f"the fastest worker's step takes {rounded_time(measures.fastest_step)}, so it would wait for gradients")
         if saves_cost(chosen.timing):
             found.append("rounds are longer than the link needs, because a bucket bills every exchange")
         decision = decision_text(chosen.rounds, chosen.timing.fragments, chosen.refines, chosen.way)
