@@ -45,6 +45,8 @@ LEAST_RESIDUAL = 1e-5
 """A residual outside the basis with less than this share of the gradient's norm counts as a rounding error."""
 LEAST_DENOMINATOR = 1e-5
 """The smallest denominator, as a share of the matrix's largest."""
+DEFAULT_RANK = 64
+"""Smaller matrices, such as adapters, lower this rank without a warning, because the user has not chosen it."""
 
 
 @optimizers.register
@@ -60,7 +62,7 @@ class COSMOSConfig(MatrixOptimizerConfig):
     """Decay rates of the momentum, and of the basis and the second moment."""
     eps: float = Field(1e-8, gt=0)
     """Added to the denominator, against division by zero."""
-    rank: int = Field(64, ge=1)
+    rank: int = Field(DEFAULT_RANK, ge=1)
     """The number of leading directions that are updated as by SOAP. At most a matrix's smaller side."""
     gamma: float = Field(0.2, ge=0)
     """The weight of all other directions, which are updated as by Muon."""
@@ -100,7 +102,8 @@ class COSMOS(OrthogonalMomentum):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         super().add_param_group(param_group)
         group = self.param_groups[-1]
-        if "rank" in group and any(min(block.shape[-2:]) < group["rank"] for block in blocks(group)):
+        is_chosen = group.get("rank", DEFAULT_RANK) != DEFAULT_RANK
+        if is_chosen and any(min(block.shape[-2:]) < group["rank"] for block in blocks(group)):
             message = f"rank={group['rank']} is more than some matrices have: theirs is clamped to their smaller side"
             warnings.warn(message, stacklevel=5)  # the caller of the constructor, which forwarding.py wraps
 

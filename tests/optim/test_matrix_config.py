@@ -30,7 +30,6 @@ def shapes(optimizer):
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-@pytest.mark.filterwarnings("ignore:rank=64")
 def test_a_config_builds_its_class_with_its_own_defaults(name):
     config, kind = CONFIGS[name]
     module, _ = twins()

@@ -261,6 +261,12 @@ def test_a_deep_copy_continues_alike_and_apart(make, dtype):
     assert same(everything(copied, copied_params), everything(optimizer, params))
 
 
+@pytest.mark.filterwarnings("error")
+def test_the_default_rank_fits_small_matrices_without_a_warning():
+    params = parameters(shapes=[(6, 8)])
+    assert COSMOS(params).state[params[0]]["gram"].shape[-1] == 6
+
+
 def test_a_rank_above_the_matrix_is_clamped_with_one_warning():
     params = parameters(shapes=[(6, 8), (4, 20), (30, 20)])
     with pytest.warns(UserWarning, match="rank=12 .* clamped") as caught:
