@@ -12,6 +12,7 @@ from typing import Any
 from disttrain import __version__
 from disttrain.recording.run_folder import RunFolder, read_object, write_atomically
 from disttrain.tasks import huggingface_files
+from disttrain.tasks.models import HuggingFaceConfig
 from disttrain.training.config import RunConfig
 
 CARD = "README.md"
@@ -41,6 +42,8 @@ def write_card(folder: Path, base: str | None, is_adapter: bool, facts: Mapping[
 def facts_of(config: RunConfig, run: RunFolder, has_the_last_weights: bool) -> dict[str, str]:
     """Returns the rows that describe a run. Its last figures are left out for other weights, such as the best ones."""
     facts = {"objective": config.objective.name}
+    if isinstance(config.model, HuggingFaceConfig) and (lora := config.model.lora) is not None:
+        facts["trained weights"] = f"LoRA adapters of rank {lora.rank}" + "".join(f", {name}" for name in lora.whole)
     if (section := config.federated) is not None:
         facts["federated algorithm"] = section.description
     else:

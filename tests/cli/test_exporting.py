@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.cli import main
-from disttrain.cli.model_card import write_card
+from disttrain.cli.model_card import facts_of, write_card
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.weights import export_weights
 from disttrain.tasks.data.base import ClassificationTask, TokenTask
@@ -225,6 +225,13 @@ def test_the_card_describes_the_run_and_has_no_path_of_this_machine(tmp_path):
     for row in ("| steps | 1,200 |", "| workers | 2 |", "| validation loss | 1.5000 |", "| strategy | ddp |"):
         assert row in card
     assert not any(word in card for word in ("base_model", "many", str(tmp_path)))
+
+
+def test_the_card_says_that_only_adapters_were_trained(tmp_path):
+    model = "{name: huggingface, path: a/b, lora: {rank: 4, whole: [norm]}}"
+    (tmp_path / "run.yaml").write_text(f"model: {model}\ndata: {{name: text, paths: [a]}}")
+    facts = facts_of(load_config(tmp_path / "run.yaml").config, RunFolder(tmp_path), has_the_last_weights=False)
+    assert facts["trained weights"] == "LoRA adapters of rank 4, norm"
 
 
 @pytest.mark.parametrize(("base", "named"), [("a/b", "a/b"), ("/home/me/model", None), ("local", None)])

@@ -84,5 +84,6 @@ def own_or_example(path: str) -> str:
     example = FILES / path
     if not path.startswith("configs/") or os.path.lexists("configs") or not example.is_file():
         return path
-    logger.info(f"note: there is no folder configs here, so {path} is the example that comes with disttrain")
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.info(f"note: there is no folder configs here, so {path} is the example that comes with disttrain")
     return str(example)

@@ -117,7 +117,8 @@ def parse_steering(text: str) -> JoinLine:
 def parse_owner(text: str) -> OwnerLine:
     text = look_up(text)
     if not is_join_line(text) or not isinstance(line := parse_steering(text), OwnerLine):
-        raise UserError("expected a private run's line that begins with owner-: `disttrain new-run ADDRESS --private` prints one")
+        sources = "`disttrain new-run ADDRESS --private` prints one, and so does `disttrain federated` with --hub"
+        raise UserError(f"expected a private run's line that begins with owner-: {sources}")
     return line
 
 

@@ -349,4 +349,4 @@ class GossipConfig(StrategyConfig):
     def check_steps(self, steps: int) -> None:
         self.communication.check_steps(steps)
         if steps < self.period:
-            raise ValueError(f"steps={steps} is less than strategy.period={self.period}: take less, or strategy.name=local")
+            raise ValueError(f"steps={steps} is less than strategy.period={self.period}: raise the steps, or lower the period")

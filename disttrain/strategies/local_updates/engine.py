@@ -412,7 +412,7 @@ class LocalUpdates(HasBlocks, InRounds):
         share = share_of_ddp(self, sent, shards=1 if self.groups is None else self.groups.vectors)
         how = "waited for" if self.delay == 0 else f"applied {self.delay} step{'s' * (self.delay > 1)} later"
         every = "step" if self.period == 1 else f"{self.period} local steps"
-        inside = f"gradients inside groups of {self.group_size} in every step; " if self.group_size > 1 else ""
+        inside = f"gradients inside groups of {self.group_size} in every step; between them " if self.group_size > 1 else ""
         parts = f"{len(self.fragments)} fragments in turn, each " if len(self.fragments) > 1 else ""
         between = f"{inside}{parts}every {every}, {compressed}{how}"
         sender = "group" if self._means and self.groups is not None and self.groups.vectors == 1 else "worker"

@@ -89,8 +89,12 @@ class ModelSpec(WireMessage):
             return "the sites of this run train the model of its config: give the line to `disttrain join`"
         if (offer.shapes, offer.base) == (self.shapes, self.base):
             return ""
-        own = "the other sites' model and pretrained weights. The owner can name a site's own buffers under federated.personal"
-        what = "trained parameters have other shapes or names" if offer.shapes != self.shapes else "frozen weights differ"
+        if offer.shapes != self.shapes:
+            what = "trained parameters have other shapes or names"
+            own = "the other sites' architecture, and freeze the same layers; comparing print(model) with theirs may help"
+        else:
+            what = "frozen weights differ"
+            own = "the other sites' pretrained weights. The owner can name a site's own buffers under federated.personal"
         cure = "the owner's model and tokenizer" if offer.task else own
         return f"this site's model is not the run's: its {what}. Take {cure}"
 
