@@ -174,6 +174,8 @@ class FakeCuda(TorchDispatchMode):
         self._patches.callback(torch.__future__.set_overwrite_module_params_on_conversion, overwrites)
         if torch.version.cuda:  # such a build may ask the driver which fused attention it has
             self._patches.enter_context(sdpa_kernel(SDPBackend.MATH))
+            self._patches.callback(setattr, torch.backends.cudnn, "enabled", torch.backends.cudnn.enabled)
+            torch.backends.cudnn.enabled = False  # BatchNorm would take cuDNN's operation, which the CPU lacks
         lifted = torch._C._only_lift_cpu_tensors()
         torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") makes a CPU tensor, and copies it in our sight
         self._patches.callback(torch._C._set_only_lift_cpu_tensors, lifted)
