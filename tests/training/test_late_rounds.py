@@ -5,6 +5,8 @@ import shutil
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -17,6 +19,7 @@ from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.config import load_config
 from disttrain.training.simulation.repeat import RecordedTiming
+from disttrain.training.worker.checkpoints import Checkpoints
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
@@ -132,6 +135,33 @@ def test_if_nothing_is_late_the_weights_are_those_of_workers_that_wait_also_afte
     assert result("run", "training.stop_after=21")[0] == 21
     assert result("run", "training.resume=auto") == result("waiting", "strategy.waits=true")
     assert summary_of(tmp_path / "run")["late_steps"] == 0
+
+
+def like_a_newcomer_at_step_20(is_present, *arguments):
+    """When worker 1 decides whether to save, the run is ahead of it, and its own last round did not have it as a member."""
+    is_expected = Checkpoints._is_expected
+
+    def with_another_view(checkpoints, member):
+        if (member.log.worker, member.step) != (1, 20):
+            return is_expected(checkpoints, member)
+        run_state = SimpleNamespace(newest=SimpleNamespace(step=24), present=[0, 1] if is_present else [0])
+        log = SimpleNamespace(run_state=run_state, worker=1, is_cut_off=False, is_neighbour=member.log.is_neighbour)
+        with patch.object(checkpoints._store, "members", lambda: [0]):
+            return is_expected(checkpoints, SimpleNamespace(log=log, ticks=member.ticks, step=member.step))
+
+    Checkpoints._is_expected = with_another_view
+    return train(*arguments)
+
+
+@slow
+@pytest.mark.parametrize(("is_present", "saved"), [(True, [20, 40, 60]), (False, [40, 60])])
+def test_workers_that_disagree_about_the_members_of_a_checkpoint_train_on(elastic, config, tmp_path, is_present, saved):
+    settings, folder = ["training.steps=60", "checkpoint.keep=3"], tmp_path / "run"
+    run = elastic(2, like_a_newcomer_at_step_20, is_present, config, folder, {}, (0.03, 0.03), *settings)
+    results = run.results()
+    assert results.get(0) == results.get(1) is not None, run.accounts()
+    assert sorted(int(path.name[5:]) for path in folder.glob("checkpoints/step_????????")) == saved
+    assert ("checkpoint of step 20 not saved" in run.accounts()) == (not is_present)
 
 
 @slow

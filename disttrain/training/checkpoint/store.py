@@ -212,9 +212,10 @@ class CheckpointStore:
         for rank in members:
             if self._wait_for_part(partial, rank, keeps_waiting):
                 files |= json.loads(_done_marker(partial, rank).read_text())
-                _done_marker(partial, rank).unlink()
             elif rank in self.members():
                 raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
+        for rank in members:  # not earlier, or two workers that both believe they lead would wait for each other
+            _done_marker(partial, rank).unlink(missing_ok=True)
         manifest = CHECKPOINT.stamp | {"files": files}
         write_atomically(partial / MANIFEST, json.dumps(manifest | {"sha256": _digest(manifest)}, indent=1))
         sync_folder(partial)
@@ -235,13 +236,23 @@ class CheckpointStore:
 
     def _wait_for_part(self, partial: Path, rank: int, keeps_waiting: KeepsWaiting) -> bool:
         """Waits until a member's part is on disk. Returns False if it cannot be expected any more."""
-        started = time.monotonic()
-        while not _done_marker(partial, rank).exists():
-            failed = _done_marker(partial, rank).with_suffix(".failed").exists()
-            if failed or rank not in self.members() or not keeps_waiting(time.monotonic() - started):
-                return False
+        started, marker = time.monotonic(), _done_marker(partial, rank)
+        while not marker.exists():
+            if not self._may_still_write(partial, rank) or not keeps_waiting(time.monotonic() - started):
+                return marker.exists()  # it may have come meanwhile
             time.sleep(0.005)
         return True
+
+    def _may_still_write(self, partial: Path, rank: int) -> bool:
+        """Returns whether a worker's missing part can still arrive.
+
+        Workers whose rounds are late learn of new members at different steps. So a worker may skip a checkpoint for which the
+        leader counts on it, or may lead in the leader's place, and rename or remove the folder.
+        """
+        has_failed = _done_marker(partial, rank).with_suffix(".failed").exists()
+        parts = (folder / rank_file(rank) for folder in self.directory.glob(f"step_*.partial-{self.token}") if folder > partial)
+        has_gone_on = any(part.exists() for part in parts)
+        return rank in self.members() and not has_failed and not has_gone_on and (partial / SHARED).exists()
 
     @contextmanager
     def _cleanup_on_failure(self, partial: Path, step: int) -> Iterator[None]:

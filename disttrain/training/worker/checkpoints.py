@@ -61,9 +61,10 @@ class Checkpoints:
         """Returns whether the workers that share this worker's folder expect its part of the checkpoint."""
         log = member.log
         if member.ticks is not None and not log.is_cut_off and member.step < self._stopping.at:
-            if log.run_state.newest.step <= member.step:
+            present = log.run_state.present
+            if log.run_state.newest.step <= member.step or log.worker in present:
                 return True  # the folder's leader may count it as a member already
-            if log.worker not in (present := log.run_state.present) and any(map(log.is_neighbour, present)):
+            if any(map(log.is_neighbour, present)):
                 return False  # the folder's other workers have saved without this one
         return self._world.rank in self._store.members()
 

@@ -200,6 +200,48 @@ def test_the_leader_does_not_wait_forever_for_a_member(tmp_path):
     assert store(tmp_path).steps() == []
 
 
+def never_needed(waited):
+    pytest.fail("the leader waits for a part that cannot come")
+
+
+def test_the_leader_does_not_wait_for_a_member_that_has_skipped_the_checkpoint(tmp_path):
+    leader, member = (store(tmp_path, rank, (0, 1)) for rank in (0, 1))
+    member.save(10, snapshot(10, 1), no_patience)
+    with pytest.raises(CheckpointError, match="worker 1 has not written its part"):
+        leader.save(5, snapshot(5), never_needed)
+    leader.save(10, snapshot(10), never_needed)
+    assert [path.name for path in tmp_path.iterdir()] == ["step_00000010"]
+
+
+def test_the_leader_waits_for_a_member_whose_other_parts_are_older_or_of_another_start(tmp_path):
+    leader, member = (store(tmp_path, rank, (0, 1)) for rank in (0, 1))
+    member.save(1, snapshot(1, 1), no_patience)
+    CheckpointStore(tmp_path, 1, lambda: [0, 1], token="old").save(10, snapshot(10, 1), no_patience)
+
+    def the_member_overtakes(waited):
+        for step in (5, 6):
+            member.save(step, snapshot(step, 1), no_patience)
+        return True
+
+    leader.save(5, snapshot(5), the_member_overtakes)
+    assert member.load(5).own["rank"] == 1
+
+
+@pytest.mark.parametrize("step", [5, 10])
+def test_the_leader_stops_waiting_when_another_has_saved_in_its_place(tmp_path, step):
+    successor = store(tmp_path, 1, (1,))
+
+    def the_successor_saves(waited):
+        assert not successor.steps(), "the leader waits in a folder that is gone"
+        successor.save(step, snapshot(step, 1), no_patience)
+        return True
+
+    with pytest.raises(CheckpointError, match="worker 2 has not written its part"):
+        store(tmp_path, 0, (0, 2)).save(5, snapshot(5), the_successor_saves)
+    assert successor.steps() == [step]
+    assert successor.fault(step) is None
+
+
 def test_what_a_crash_left_half_written_is_nobodys(tmp_path):
     partial = tmp_path / "step_00000005.partial-old"
     partial.mkdir()
