@@ -1,4 +1,4 @@
-"""What ``disttrain attach`` tells the processes of its command, in a variable of the environment."""
+"""The instructions that ``disttrain attach`` passes to the processes of its command, in an environment variable."""
 
 import json
 import os

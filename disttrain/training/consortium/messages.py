@@ -67,7 +67,7 @@ class SiteOffer(WireMessage):
 
     @property
     def model_key(self) -> tuple[bool, str, str]:
-        """What two sites with the same model have in common. Their tasks may differ, as in the length of a sequence."""
+        """A key that is equal for sites with the same model. Their tasks may differ, as in the length of a sequence."""
         return self.task is None, self.shapes, self.base
 
     def as_task(self) -> Task | None:

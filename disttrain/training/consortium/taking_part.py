@@ -42,7 +42,7 @@ OWN_LINE = "a site joins a federated run by a line of its own, which `disttrain 
 
 @dataclass(frozen=True)
 class SiteCode:
-    """What differs between the two ways to be a site.
+    """The functions in which a site with a script differs from a site with a config.
 
     Attributes:
         approve: gets the run's config as text, which is empty in a run of scripts, before any code that it names is imported.
