@@ -52,10 +52,10 @@ def test_dpo_with_lora_on_a_sharded_base_of_the_hub_gives_the_same_adapter(launc
     config = pretrained.write_config(tmp_path, {"path": SMOL, "lora": {"rank": 4}}, preference=True)
     short = ("training.steps=3", "training.batch_size=2", "training.validation_batches=1", "optimizer={name: sgd, lr: 0.01}")
     short += ("training.validate_every=3", "checkpoint.every=3")
-    assert (
-        launched(2, watched, config, tmp_path, [("sharded", SHARDED, *short)]) == [[({(False, True), (True, True)}, False)]] * 2
-    )
-    assert launched(1, watched, config, tmp_path, [("whole", *short)]) == [[({(False, False), (True, False)}, False)]]
+    seen = launched(2, watched, config, tmp_path, [("sharded", SHARDED, *short)], timeout=400)
+    assert seen == [[({(False, True), (True, True)}, False)]] * 2
+    seen = launched(1, watched, config, tmp_path, [("whole", *short)], timeout=400)
+    assert seen == [[({(False, False), (True, False)}, False)]]
     assert_same_losses(tmp_path)
     sharded, whole = (load_file(tmp_path / name / "model.safetensors") for name in ("sharded", "whole"))
     assert sharded.keys() == whole.keys()
