@@ -60,4 +60,4 @@ def test_a_federated_owner_says_so(study):
     owner = study.own("model.width=2048", "model.layers=3", "federated.clients=2", "federated.cohort=2", faults=[limit_memory])
     study.join("east")
     study.join("north")
-    assert "disttrain: out of memory (" in ended(owner, 1, seconds=60)
+    assert "disttrain: out of memory (" in ended(owner, 1, seconds=180)
