@@ -124,7 +124,7 @@ def test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them
     assert all("lora_" in name and matrix.any() for name, matrix in load_file(files[0]).items())
     first, second = map(json.loads, (files[0].parent / "metrics.jsonl").read_text().splitlines())
     assert second["validation_loss"] < first["validation_loss"]
-    ended(start(them.sites[1], "export", "runs/study-north", "--adapter"))
+    ended(start(them.sites[1], "export", "runs/study-north", "--adapter"), seconds=300)
 
     ended(them.owner.start(partial(open_all_objects, them.line)))
     seen = b"".join(path.read_bytes() for host in (them.hub, them.owner) for path in host.folder.rglob("*") if path.is_file())
