@@ -137,10 +137,10 @@ def test_ray_trains_workers_learn_with_a_fraction_of_ddps_bytes(tmp_path, monkey
 
 @pytest.mark.slow
 @pytest.mark.timed
-@pytest.mark.parametrize("strategy", ["econtrol", "auto"])
-def test_a_notice_of_thirty_seconds_is_enough_for_a_checkpoint_of_a_gigabyte(tmp_path, strategy):
+@pytest.mark.parametrize(("strategy", "width"), [("econtrol", 5760), ("auto", 4352)])  # auto stores more for each parameter
+def test_a_notice_of_thirty_seconds_is_enough_for_a_checkpoint_of_a_gigabyte(tmp_path, strategy, width):
     """The machine gets SIGTERM, and is gone 30 seconds later. Another one then runs the same command."""
-    folder, model = tmp_path / "run", "model={name: mlp, hidden: [8192, 8192]}"
+    folder, model = tmp_path / "run", f"model={{name: mlp, hidden: [{width}, {width}]}}"
     command = [*TORCHRUN, ROOT / "configs/digits.yaml", model, f"strategy={{name: {strategy}}}", "optimizer={name: adamw}"]
     command += [f"run.directory={folder}", "training.resume=auto", "recording={log_every: 1, report: false}"]
     machine = Launched(command)
@@ -151,7 +151,8 @@ def test_a_notice_of_thirty_seconds_is_enough_for_a_checkpoint_of_a_gigabyte(tmp
     size = sum(path.stat().st_size for path in (folder / "checkpoints").rglob("*") if path.is_file())
     print(f"{size / 1e9:.1f} GB in {time.monotonic() - noticed:.1f} s")
     stopped = summary_of(folder)
-    assert (stopped["status"], size > 1e9 * 0.8) == ("stopped", True)
+    assert stopped["status"] == "stopped"
+    assert size > 1e9
     _, output, errors = finished([*command, f"training.stop_after={stopped['steps'] + 1}"])
     assert summary_of(folder)["steps"] == stopped["steps"] + 1, errors
     assert f"step {stopped['steps']}" in output + errors
