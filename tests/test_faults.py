@@ -9,9 +9,9 @@ from torch import nn
 
 from disttrain.driver.attachment import attach
 from disttrain.strategies import DDPConfig, Strategy
+from tests.failed_workers import failure, nothing_left
 from tests.faults import Corrupt, Delay, Freeze, Kill, inject
 from tests.kit import WorkerFailed
-from tests.test_kit import failure, nothing_left
 
 __all__ = ["nothing_left"]  # a fixture, at work in this file too
 pytestmark = pytest.mark.new_processes

@@ -15,14 +15,14 @@ from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store.joining import new_line
 from tests.hub.private.conftest import study as study
-from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.sites import coordinator as coordinator, started
 from tests.test_same_weights import same as same
+from tests.training.host_runs import SHARDED, in_turn, succeed
+from tests.training.integrations.broken_sites import STRATEGIES, noise
+from tests.training.integrations.fixed_sites import UNEQUAL, Loop
+from tests.training.integrations.sharded_site import AUTO, ISOTROPIC, LoneSite
 from tests.training.integrations.sites import Site
-from tests.training.integrations.test_broken_sites import STRATEGIES, noise
-from tests.training.integrations.test_fixed_sites import UNEQUAL, Loop
-from tests.training.integrations.test_sharded_site import AUTO, ISOTROPIC, LoneSite
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, in_turn, succeed
 
 pytestmark = pytest.mark.slow
 STEPS, SAVED_AT = 24, 14

@@ -12,10 +12,10 @@ from disttrain.core.random import seed_model
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.data.preparation import prepare
 from disttrain.training.config import dump, load_config
-from tests.cli.test_exporting import make_run
+from tests.cli.finished_run import make_run
+from tests.tasks.models.commands import command, summary, train_here
 from tests.tasks.models.conftest import base as base, trainers as trainers
 from tests.tasks.models.pretrained import write_config
-from tests.tasks.models.test_fine_tuning import command, summary, train_here
 
 TEXT = "import os\nprint(os.name)\n" * 12
 

@@ -6,10 +6,10 @@ import shutil
 import pytest
 import torch
 
+from tests.tasks.models.adapters import TOKENS
+from tests.tasks.models.commands import command
 from tests.tasks.models.conftest import base as base, trainers as trainers
 from tests.tasks.models.pretrained import TEMPLATE, follow_the_hint
-from tests.tasks.models.test_fine_tuning import command
-from tests.tasks.models.test_lora import TOKENS
 
 
 def loaded(folder):

@@ -14,9 +14,9 @@ from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.recorded_world import RecordedWorld
 from tests.hub.private.conftest import study as study
-from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.sites import coordinator as coordinator, started
+from tests.training.integrations.broken_sites import LEARNED, noise
 from tests.training.integrations.sites import Site
-from tests.training.integrations.test_broken_sites import LEARNED, noise
 
 WORKERS, ENTRIES = 4, 32
 LAYOUT = Layout((Unit("weight", (ENTRIES,), 0),), ENTRIES)

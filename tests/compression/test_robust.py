@@ -11,7 +11,7 @@ from disttrain.compression import coordinator_mean, robust_means
 from disttrain.compression.coordinator_mean import PayloadAverager, compressor_of_mean
 from disttrain.compression.robust_means import MeanConfig
 from disttrain.hub.protocol.messages import CodecSpec
-from tests.compression.test_averaging import COMPRESSORS, SIZES, as_bytes, averager_for, decoded, encoded
+from tests.compression.payloads import COMPRESSORS, SIZES, as_bytes, averager_for, decoded, encoded
 
 CLIPPED, TRIMMED, LIMITED = MeanConfig(rule="clipped"), MeanConfig(rule="trimmed"), MeanConfig(max_weight=2.0)
 each_config = pytest.mark.parametrize("config", [CLIPPED, TRIMMED, LIMITED], ids=lambda config: config.rule)

@@ -17,9 +17,9 @@ from disttrain.strategies import LocalSGDConfig
 from disttrain.tasks.models import recomputation
 from disttrain.training.config import RunConfig
 from disttrain.training.worker.assembly import assemble
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
+from tests.training.host_runs import SHARDED, in_turn, succeed
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, in_turn, succeed
 
 slow = pytest.mark.slow
 WIDTH = 64

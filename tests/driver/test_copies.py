@@ -15,6 +15,7 @@ from disttrain.driver.attachment import attach
 from disttrain.driver.model_state.copies import OptimizerCopies
 from disttrain.strategies import strategies
 from disttrain.worlds import TorchWorld
+from tests.driver.lookahead import Lookahead
 from tests.driver.loops import ROUNDS, adamw, all_equal, begun, flat, loss, results_of, slow_after, small_model, train
 
 
@@ -59,23 +60,6 @@ class MasterWeights(torch.optim.Optimizer):
         for parameter in self.param_groups[0]["params"]:
             master = self.state[parameter].setdefault("master", parameter.detach().clone())
             parameter.copy_(master.sub_(parameter.grad, alpha=self.param_groups[0]["lr"]))
-
-
-class Lookahead(torch.optim.Optimizer):
-    """SGD whose weights go back half way to the slow ones after every third step (arXiv 1907.08610)."""
-
-    def __init__(self, parameters, lr=0.1):
-        super().__init__(parameters, {"lr": lr, "k": 0})
-
-    @torch.no_grad()
-    def step(self, closure=None):
-        (group,) = self.param_groups
-        group["k"] += 1
-        for fast in group["params"]:
-            slow = self.state[fast].setdefault("slow", fast.detach().clone())
-            fast.sub_(fast.grad, alpha=group["lr"])
-            if group["k"] % 3 == 0:
-                fast.copy_(slow.lerp_(fast, 0.5))
 
 
 def plain_sgd(parameters):

@@ -27,8 +27,9 @@ from disttrain.federated.rounds import EngineFailed, SerialEngine
 from disttrain.worlds.process import ray_cluster
 from tests.federated.faults import Faulty
 from tests.federated.quadratics import federation, run
-from tests.federated.test_rounds import equal
-from tests.training.simulation.test_federated import CONFIG, algorithm, federate, summary_of
+from tests.federated.states import equal
+from tests.training.simulation.commands import CONFIG, algorithm, federate
+from tests.training.small_run import summary_of
 
 # Importing Ray takes every process seconds.
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray")]

@@ -20,6 +20,7 @@ from disttrain.federated.curriculum import EasyFirstConfig, HardFirstConfig, Ord
 from disttrain.federated.participation import DeadlineConfig, LatencyConfig, OvercommitConfig, UniformConfig
 from disttrain.federated.rounds import Block, rows_in
 from tests.federated.quadratics import Quadratics, federation, run, work
+from tests.federated.states import equal, state_of
 from tests.federated.strategies import few, sizes
 
 ALGORITHMS = {
@@ -47,19 +48,6 @@ ALGORITHMS = {
 }
 LATE = LatencyConfig(seconds=1.0, client_spread=0.5)
 every = pytest.mark.parametrize("name", ALGORITHMS)
-
-
-def state_of(fed):
-    server, clients, facts = fed.state()
-    return {**server, **{f"client {name}": each for name, each in clients.items()}}, facts
-
-
-def equal(first, second):
-    (tensors, facts), (others, other_facts) = state_of(first), state_of(second)
-    assert facts == other_facts
-    assert tensors.keys() == others.keys()
-    for name in tensors:
-        assert torch.equal(tensors[name], others[name]), name
 
 
 @every

@@ -128,7 +128,7 @@ def is_sharded_on_cpus(code):
     """Runs a script of TRL that is written for GPUs."""
     import trl
 
-    from tests.training.integrations.test_sharded_trainers import let_accelerate_shard_on_cpus
+    from tests.training.integrations.sharded_trainers import let_accelerate_shard_on_cpus
 
     let_accelerate_shard_on_cpus()
     trl.SFTConfig = partial(trl.SFTConfig, use_cpu=True, bf16=False, max_length=128)

@@ -10,7 +10,7 @@ from torch import nn
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import gathered, is_sharded, shard_of
 from disttrain.optim import COSMOS, SOAP, Muon, build_param_groups, matrix_optimizer
-from disttrain.worlds.shards import placed_like
+from tests.optim.sharded_modules import Odd, give_gradients, mesh_of
 
 SETTINGS = {
     Muon: {"ns_dtype": "float64"},
@@ -18,25 +18,6 @@ SETTINGS = {
     SOAP: {"frequency": 2, "max_size": 7},  # the basis of a longer side is arbitrary where the first gradient is zero
 }
 each_optimizer = pytest.mark.parametrize("kind", SETTINGS)
-
-
-class Odd(nn.Module):
-    """Shapes that do not divide, fewer rows than processes, and tied, fused, stacked and convolutional weights."""
-
-    def __init__(self):
-        super().__init__()
-        self.embedding, self.qkv = nn.Embedding(11, 7), nn.Linear(7, 23)
-        self.layers = nn.ModuleList(nn.Linear(7, 7) for _ in range(5))
-        self.one_row, self.two_rows, self.conv = nn.Linear(12, 1), nn.Linear(12, 2), nn.Conv1d(3, 5, 3)
-        self.experts = nn.Parameter(torch.randn(4, 5, 9))
-        self.head = nn.Linear(7, 11, bias=False)
-        self.head.weight, self.layers[1].weight = self.embedding.weight, self.layers[0].weight
-
-
-def mesh_of(*shape):
-    from torch.distributed.device_mesh import init_device_mesh
-
-    return init_device_mesh("cpu", shape, mesh_dim_names=("a", "b")[: len(shape)])
 
 
 def made(kind, mesh=None, dtype=torch.float64, is_mixed=False):
@@ -50,14 +31,6 @@ def made(kind, mesh=None, dtype=torch.float64, is_mixed=False):
         fully_shard(model, mesh=mesh, **(mixed if is_mixed else {}))
     settings = SETTINGS[kind] | {"lr": 0.05, "conv": True, "experts": True, "split": {"qkv.weight": (9, 7, 7)}}
     return model, kind(build_param_groups(model), **settings)
-
-
-def give_gradients(model, step):
-    generator = torch.Generator().manual_seed(step)
-    for parameter in model.parameters():
-        parameter.grad = placed_like(torch.randn(parameter.shape, generator=generator).to(parameter.dtype), parameter)
-    if step in (0, 3):
-        model.layers[3].weight.grad = None
 
 
 def weights_after(model, optimizer, steps):

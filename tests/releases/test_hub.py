@@ -22,7 +22,7 @@ from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
 from tests.releases.conftest import HERE, having
 from tests.releases.record_hub import SITE, digests
-from tests.releases.test_stored import assert_ends_as_stored
+from tests.releases.results import assert_ends_as_stored
 
 pytestmark = pytest.mark.parametrize("release", having("hub"))
 

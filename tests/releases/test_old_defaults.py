@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 
 from disttrain.tasks.models import PlmConfig
 from disttrain.training.config import RunConfig, dump, load_config
-from tests.tasks.data.test_text import save_bpe
+from tests.tasks.data.bpe import save_bpe
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import signal
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from disttrain.cli.commands import app
@@ -18,6 +17,7 @@ from disttrain.training.config import load_config
 from tests.releases.conftest import HERE, RELEASES, having
 from tests.releases.processes import python, succeed
 from tests.releases.record import elastic
+from tests.releases.results import assert_ends_as_stored
 
 pytestmark = pytest.mark.multiprocess
 
@@ -31,26 +31,6 @@ RUNS = [
     for release in RELEASES
     for name in STORED[release]["runs"]
 ]
-NEAR = 0.02
-"""The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
-UNGUARDED = {("93ea49e", "co2"): 0.25}
-"""The limit for runs of COSMOS with ``parity: reference``, which scales rounding errors up to whole steps. With another torch or
-processor, their matrices end up to 0.14 away. AdamW steps their biases, so these keep the usual limit."""
-
-
-def distance(one, other, suffix=""):
-    one, other = load_file(one), load_file(other)
-    assert one.keys() == other.keys()
-    return float(torch.cat([(one[name] - other[name]).flatten() for name in one if name.endswith(suffix)]).norm())
-
-
-def assert_ends_as_stored(result, release, name, begun):
-    expected = HERE / release / "expected" / f"{name}.safetensors"
-    off = distance(result, expected) / distance(HERE / release / begun, expected)
-    print(f"{release} {name}: off by {off:.2g}")
-    assert off <= UNGUARDED.get((release, name), NEAR)
-    if (release, name) in UNGUARDED:
-        assert distance(result, expected, "bias") <= NEAR * distance(HERE / release / begun, expected, "bias")
 
 
 def resume(server, folder, run, name, *more, before=None):

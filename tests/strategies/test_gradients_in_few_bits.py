@@ -7,9 +7,7 @@ import time
 import pytest
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
-import disttrain
 from disttrain.compression import EF14, EF21, EControl, RowColumn
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
@@ -18,11 +16,10 @@ from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
 from disttrain.strategies import CompressedConfig, DDPCastConfig, EControlConfig, EF21Config
 from disttrain.strategies.roles import delays_gradients
 from disttrain.training.integrations.attach import chosen
-from disttrain.training.simulation.engine import Engine
-from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.hosts import Hosts
 from tests.driver.loops import logged
+from tests.strategies.loops import Loop, engine_of, gradients_for
 from tests.training.integrations.sites import loss_of, network
 
 TWO_BITS = {"compressor": RowColumn()}
@@ -60,17 +57,6 @@ def test_rows_equal_processes_in_groups_and_with_the_delay(parity):
 def test_rows_equal_processes_with_two_phases_between_groups_and_two_buckets(parity, size):
     configs = CompressedConfig(**TWO_BITS, group_size=size), EControlConfig(group_size=size), DDPCastConfig(group_size=size)
     parity(*(each.build for each in configs), sizes=(6,), wide=True)
-
-
-def engine_of(config, workers, build=lambda model: torch.optim.SGD(model.parameters(), lr=1.0), clip_norm=None):
-    return Engine(Replicas(network(), workers), config.build(), StackedWorld(workers), build, clip_norm=clip_norm)
-
-
-def gradients_for(engine, step):
-    vectors = torch.zeros_like(engine.replicas.x)
-    for _, each in engine.replicas.layout.named(vectors):
-        each.normal_(generator=torch.Generator().manual_seed(step + each.numel()))
-    return vectors
 
 
 def test_what_a_group_sends_grows_neither_with_its_members_nor_with_the_groups():
@@ -134,38 +120,6 @@ def test_other_optimizers_repeat_their_last_update_once_a_mean_is_in_flight():
     with engine.trying():
         torch.testing.assert_close(engine.replicas.x - common, common - before, rtol=0.01, atol=1e-6)
     assert torch.equal(engine.replicas.x, common)
-
-
-class Loop:
-    """A script's loop, whose batch depends on the worker and the step alone."""
-
-    def __init__(self, world, strategy, scaler=None, in_ddp=True, **settings):
-        self.module, self.rank, self.scaler = network(), world.rank, scaler or torch.amp.GradScaler("cpu", enabled=False)
-        self.model = DistributedDataParallel(self.module) if in_ddp else self.module
-        self.optimizer = torch.optim.AdamW(self.module.parameters(), lr=0.01)
-        self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, pace="equal", **settings)
-
-    def batch(self, step):
-        return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + self.rank))
-
-    def train(self, steps, factor=1.0, passes=1):
-        for step in steps:
-            for part in self.batch(step).chunk(passes):
-                self.scaler.scale(factor * loss_of(self.model, part) / passes).backward()
-            self.scaler.step(self.optimizer)
-            self.scaler.update()
-            self.optimizer.zero_grad()
-        return self.weights
-
-    @property
-    def weights(self):
-        return torch.cat([each.detach().flatten() for each in self.module.parameters()])
-
-    @property
-    def errors(self):
-        self.exchange.strategy.settle()
-        states = self.exchange.strategy.local | self.exchange.strategy.shared
-        return {name: each.clone() for name, each in states.items() if name not in ("trial", "landed")}
 
 
 def between_steps(world):

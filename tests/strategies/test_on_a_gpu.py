@@ -8,31 +8,7 @@ from disttrain.core.parameters import lay_out
 from disttrain.strategies import CompressedConfig, strategies
 from disttrain.worlds import StackedWorld
 from tests.fake_cuda import FakeCuda
-
-SHAPES = {"matrix": (24, 16), "norm": (16,), "wide": (8, 40), "bias": (40,)}
-STEPS = 9
-
-
-def drive(gpu, strategy, shapes=SHAPES, steps=STEPS, workers=4):
-    """Plain SGD. Returns the result, and for each step the numbers of kernels and of host waits."""
-    layout = lay_out([(name, torch.empty(shape)) for name, shape in shapes.items()], alignment=16)
-    start = torch.linspace(-1, 1, layout.d).repeat(workers, 1).to("cuda")
-    strategy.context.total_steps = steps
-    strategy.begin(start, layout, StackedWorld(workers))
-    x, counts = strategy.x, []
-    for _ in range(steps):
-        gpu.forget()
-        gradients = x * torch.arange(1, workers + 1, device="cuda")[:, None]
-        if strategy.gradients_due and strategy.gradients is not None:
-            parts = strategy.reduce(layout.units, [unit.flat(gradients) for unit in layout.units])
-            gradients = torch.zeros_like(x)
-            for unit, part in zip(layout.units, parts, strict=True):
-                unit.flat(gradients).copy_(part)
-        if strategy.before_step():
-            x -= 0.01 * gradients
-            strategy.after_step()
-        counts.append((gpu.kernels.total(), len(gpu.waits)))
-    return strategy.finish(), counts
+from tests.strategies.gpu_steps import STEPS, drive
 
 
 @pytest.mark.parametrize("name", [name for name in strategies.names() if name != "auto"])

@@ -22,10 +22,10 @@ from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 from docs.write_compatibility import PAGE
 from tests.hub.private.conftest import study as study
-from tests.hub.private.test_sites import coordinator as coordinator, started
-from tests.training.integrations.test_fixed_sites import UNEQUAL, sharded, site_and_mesh, weights_of
+from tests.hub.private.sites import coordinator as coordinator, started
+from tests.training.host_runs import in_turn, succeed
+from tests.training.integrations.fixed_sites import UNEQUAL, sharded, site_and_mesh, weights_of
 from tests.training.small_run import write_config
-from tests.training.test_sharded import in_turn, succeed
 
 STEPS = 18
 _HEAD, _, *_ROWS = (line.replace("`", "").strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line[:1] == "|")

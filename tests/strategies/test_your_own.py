@@ -18,11 +18,11 @@ from disttrain.core.errors import UserError
 from disttrain.hub.private.owner import invite
 from disttrain.strategies import strategies
 from tests.hub.private.conftest import study as study
-from tests.hub.private.test_sites import coordinator as coordinator, started
+from tests.hub.private.sites import coordinator as coordinator, started
+from tests.training.host_runs import SHARDED, distance, in_turn, succeed
+from tests.training.integrations.broken_sites import noise
 from tests.training.integrations.sites import Site
-from tests.training.integrations.test_broken_sites import noise
 from tests.training.small_run import train
-from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/extend.md").read_text()

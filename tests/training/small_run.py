@@ -1,5 +1,6 @@
 """A run of seconds, in the kit's workers: the real loop over a tiny PLM and a little real text."""
 
+import json
 from pathlib import Path
 
 from disttrain.core.parameters import sha256_of
@@ -75,3 +76,7 @@ def norm_statistics(config, directory, *overrides):
     kept = []
     train(config, directory, *overrides, before_fit=kept.append)
     return kept[0].attached.module.norm.running_mean.clone()
+
+
+def summary_of(directory):
+    return json.loads((directory / "summary.json").read_text())

@@ -20,7 +20,7 @@ from disttrain.training.config import load_config
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
-from tests.training.small_run import train
+from tests.training.small_run import summary_of, train
 
 CONFIG = """
 model: {name: mlp, hidden: [32]}
@@ -130,10 +130,6 @@ def second_dies_before_the_last_validation(config, directory, *overrides):
 
     with patch("disttrain.training.builtin_loop.loop.validate", deadly):
         return with_a_diary(config, directory, 0.0, *overrides)
-
-
-def summary_of(folder):
-    return json.loads((folder / "summary.json").read_text())
 
 
 def one_quick(quick, *others):

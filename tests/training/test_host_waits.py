@@ -30,7 +30,7 @@ from disttrain.worlds.world import LaneThread
 from tests.fake_cuda import CudaTensor, FakeCuda
 from tests.parity import build_model
 from tests.training.small_run import write_config
-from tests.worlds.test_side_stream import GPU, simulate_streams
+from tests.worlds.streams import GPU, simulate_streams
 
 OURS = [name for name in optimizers.names() if name != "import"]
 

@@ -24,7 +24,7 @@ from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.faults import cut_the_link
-from tests.training.test_elastic import summary_of
+from tests.training.small_run import summary_of
 
 CONFIG = """
 model: {name: mlp, hidden: [64, 64]}

@@ -27,15 +27,7 @@ from disttrain.recording.run_folder import read_metrics
 from disttrain.training.checkpoint.store import CheckpointError
 from disttrain.training.worker.session import Session
 from tests.kit import WorkerFailed
-
-SCRIPT = Path(__file__).parents[2] / "configs" / "your_own_script.py"
-
-
-def run_script(*overrides):
-    sys.argv = [str(SCRIPT), *overrides]
-    with pytest.raises(SystemExit) as end:
-        runpy.run_path(str(SCRIPT), run_name="__main__")
-    assert end.value.code == 0
+from tests.training.own_script import SCRIPT, run_script
 
 
 @pytest.mark.parametrize("strategy", ["ddp", *(pytest.param(each, marks=pytest.mark.slow) for each in ("local", "econtrol"))])

@@ -1,9 +1,7 @@
 """Under training.sharding=fsdp, several processes train as one worker with the whole model does."""
 
 import json
-import os
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -11,18 +9,16 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
-from disttrain.cli.launch.worker import work
 from disttrain.driver.sharded import building
 from disttrain.strategies.auto.strategy import Auto
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.training.checkpoint import store
 from disttrain.training.config import ConfigError, load_config
 from disttrain.training.worker.session import Session
-from disttrain.worlds.process.shutdown import StopRequest
 from tests.sockets import bytes_sent
-from tests.training.small_run import CONFIG, PREFERENCE
+from tests.training.host_runs import SHARDED, config as config, distance, in_turn, records, succeed
+from tests.training.small_run import PREFERENCE
 
-SHARDED = "training.sharding=fsdp"
 ROUNDS = ("strategy={name: thin_link, period: 4, fragments: 2, reducer: gather}",)
 PLAIN_ROUNDS = ("strategy={name: diloco, period: 3}",)
 OTHER_ROUNDS = (
@@ -46,36 +42,6 @@ ONE_BYTE = (
     "training.gradient_accumulation=1",
 )
 slow = pytest.mark.slow
-
-
-@pytest.fixture
-def config(tmp_path):
-    path = tmp_path / "short.yaml"
-    path.write_text(CONFIG.replace("steps: 20", "steps: 12").replace("validate_every: 10", "validate_every: 4"))
-    return path
-
-
-def in_turn(config, folder, runs, hosts=None):
-    """Makes some runs, each given by its folder's name and its overrides. ``hosts`` has the number of processes on each."""
-    if hosts is not None:
-        places = [(place, size) for size in hosts for place in range(size)]
-        os.environ["LOCAL_RANK"], os.environ["LOCAL_WORLD_SIZE"] = map(str, places[int(os.environ["RANK"])])
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    return [work([str(config), f"run.directory={folder / name}", *more], StopRequest()) for name, *more in runs]
-
-
-def succeed(outcomes):
-    assert not [each for process in outcomes for each in process if each.code]
-
-
-def distance(one: Path, other: Path) -> float:
-    first, second = (load_file(each / "model.safetensors") for each in (one, other))
-    assert first.keys() == second.keys()
-    return max(float((first[name] - second[name]).abs().max()) for name in first)
-
-
-def records(folder: Path, key: str) -> list[float]:
-    return [each[key] for each in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if key in each]
 
 
 @pytest.mark.parametrize(

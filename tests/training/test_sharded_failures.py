@@ -12,10 +12,10 @@ from disttrain import Run
 from disttrain.worlds.process import shutdown
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER
 from tests.cli.launch.launchers import ROOT
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
+from tests.training.host_runs import SHARDED, distance, in_turn, succeed
 from tests.training.integrations.hosts import said
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, distance, in_turn, succeed
 
 pytestmark = pytest.mark.new_processes
 slow = pytest.mark.slow

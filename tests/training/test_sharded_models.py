@@ -11,10 +11,10 @@ from disttrain.driver.attachment import Attachment
 from disttrain.tasks.models.recomputation import is_recomputed
 from tests.cli.launch.launchers import ROOT
 from tests.tasks.models import pretrained
-from tests.tasks.models.test_fine_tuning import SMOL
-from tests.tasks.models.test_published_plm import SETTINGS, published  # noqa: F401
+from tests.tasks.models.pretrained import SMOL
+from tests.tasks.models.published_plm import SETTINGS, published as published
+from tests.training.host_runs import SHARDED, distance, in_turn, records, succeed
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, distance, in_turn, records, succeed
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from disttrain import Run
 from disttrain.tasks.models import four_bits
 from tests.fake_nccl import gpus_with_nccl
 from tests.tasks.models import pretrained
-from tests.training import test_sharded_script
+from tests.training.host_runs import SHARDED, in_turn, records, succeed
+from tests.training.script_models import Blocks
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, in_turn, records, succeed
 
 pytestmark = pytest.mark.slow
 SHORT = ("training.steps=5", "training.validate_every=3", "training.validation_batches=1", "checkpoint.every=3")
@@ -72,7 +72,7 @@ def script_with_only_nccl(config, settings):
     with gpus_with_nccl() as gpu:
         dist.init_process_group("nccl")
         run = Run.from_config(config, [f"run.directory={config.parent / 'run'}", *settings])
-        model, optimizer = run.prepare(test_sharded_script.Blocks())
+        model, optimizer = run.prepare(Blocks())
         while not run.should_stop:
             loss = model(torch.randn(2, 5).to(run.device)).square().mean()
             loss.backward()

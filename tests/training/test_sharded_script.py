@@ -10,30 +10,19 @@ import pytest
 import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
-from torch import nn
 from torch.utils.data import TensorDataset
 
 from disttrain import Run
 from disttrain.core.parameters import gathered
 from disttrain.hub.store.joining import new_line
-from tests.training.test_sharded import SHARDED, distance, records
+from tests.training.host_runs import SHARDED, distance, records
+from tests.training.script_models import Blocks, Experts, needs_unused_parameters
 
 CONFIG = """
 optimizer: {name: adamw, lr: 0.01}
 training: {steps: 8, batch_size: 8, gradient_accumulation: 2}
 recording: {log_every: 4, report: false}
 """
-
-
-class Blocks(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.blocks, self.head = nn.ModuleList(nn.Linear(5, 5) for _ in range(2)), nn.Linear(5, 1)
-
-    def forward(self, x):
-        for block in self.blocks:
-            x = block(x).tanh()
-        return self.head(x)[:, 0]
 
 
 def script(config, folder, overrides, line=None):
@@ -175,22 +164,6 @@ def test_it_ends_with_the_model_of_a_whole_site_beside_it(launched, config, tmp_
     assert sharded.get("pace") == whole.get("pace")
     assert set(whole.get("shares", {}).values()) <= {8}
     assert (load_file(tmp_path / "sharded" / "model.safetensors")["head.weight"].abs().max() <= 0.1) == clamps
-
-
-needs_unused_parameters = pytest.mark.skipif(
-    torch.__version__ < "2.13", reason="FSDP reduces parameters that only some processes have used from torch 2.13 on"
-)
-
-
-class Experts(nn.Module):
-    """Takes another expert in each process."""
-
-    def __init__(self, choice):
-        super().__init__()
-        self.choice, self.experts = choice, nn.ModuleDict({str(each): nn.Linear(5, 1, bias=False) for each in range(2)})
-
-    def forward(self, x):
-        return self.experts[str(self.choice)](x).sum()
 
 
 def with_experts(config, folder, strategy):

@@ -19,18 +19,10 @@ from disttrain.training.config import load_config
 from disttrain.training.simulation.run import Simulation
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.training.small_run import interrupted, train
+from tests.training.uneven_runs import DIGITS, assert_same_run
 
 pytestmark = pytest.mark.slow
 TIMEOUT = 240
-DIGITS = """
-model: {name: mlp, hidden: [16]}
-data: {name: digits}
-objective: {name: classification}
-optimizer: {name: sgd, lr: 0.1, momentum: 0.5}
-training: {steps: 16, batch_size: 12, validate_every: 8, validation_batches: 2}
-recording: {log_every: 4, report: false}
-launch: {threads: 1}
-"""
 CHANGING = "training.shares=[[3, [9, 3]], [7, [1, 11]], [11, [6, 6]], [13, [10, 2]]]"
 ROUNDS = ("strategy.name=diloco", "strategy.period=4")
 
@@ -45,13 +37,6 @@ def simulated(config, directory, workers, *overrides):
     folder = RunFolder(directory)
     folder.claim(resume=False)
     return Simulation(load_config(config, overrides), workers, folder, StopRequest(), "loop").run()
-
-
-def assert_same_run(one, other):
-    torch.testing.assert_close(load_file(one / "model.safetensors"), load_file(other / "model.safetensors"), atol=2e-6, rtol=0)
-    for key in ("loss", "validation_loss"):
-        first, second = ([each[key] for each in read_metrics(run / "metrics.jsonl") if key in each] for run in (one, other))
-        assert first == pytest.approx(second, abs=1e-5)
 
 
 def test_ddp_with_changing_shares_is_the_whole_batch_on_one_worker(launched, config, tmp_path):

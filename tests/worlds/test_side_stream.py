@@ -10,9 +10,8 @@ from disttrain.worlds import TorchWorld, torch_world
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import MixingRound
 from tests.fake_cuda import CudaTensor, FakeCuda
-from tests.fake_machine import DEFAULT, STREAMS, Event, current
-
-GPU = torch.device("cuda", 0)
+from tests.fake_machine import DEFAULT, Event, current
+from tests.worlds.streams import GPU, simulate_streams
 
 
 def launch(what):
@@ -23,12 +22,6 @@ def launch(what):
 def is_ready(what):
     """Whether a kernel that starts now on the current stream comes after ``what``."""
     return what in current().work
-
-
-def simulate_streams(at_once):
-    for name, fake in STREAMS.items():
-        setattr(torch.cuda, name, fake)
-    torch_world.runs_at_once = lambda lane: at_once  # as with nccl
 
 
 def job(x, earlier):

@@ -12,9 +12,8 @@ from disttrain.cli.launch import coordinating_hub
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.server.maintenance import remove_run
 from disttrain.hub.store.joining import JoinLine, open_store
+from tests.cli.launch.commands import ENDLESS, command as command, ended, refusal
 from tests.cli.launch.launchers import Launched, write_config
-from tests.cli.launch.test_join_command import refusal
-from tests.cli.launch.test_steering import ENDLESS, command, ended  # noqa: F401
 from tests.hub.store.servers import free_port
 from tests.waiting import wait_until
 
@@ -66,7 +65,7 @@ def test_the_line_stays_through_a_restart_until_its_run_is_removed(start_hub, tm
 
 
 @pytest.mark.slow
-def test_it_coordinates_through_a_restart_and_a_failure_and_then_makes_the_next_run(start_hub, command, tmp_path):  # noqa: F811
+def test_it_coordinates_through_a_restart_and_a_failure_and_then_makes_the_next_run(start_hub, command, tmp_path):
     hub = start_hub()
     first = command("train", write_config(tmp_path), "--elastic", "--workers=2", "--hub=@hub/line", *ENDLESS)
     store = open_store(JoinLine.parse(hub.line))

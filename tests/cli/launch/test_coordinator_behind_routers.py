@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.cli.launch.test_sites_behind_routers import text_of, wait_for
+from tests.cli.launch.host_logs import text_of, wait_for
 
 pytestmark = pytest.mark.slow
 STEPS = 200

@@ -8,28 +8,12 @@ import psutil
 import pytest
 
 from disttrain.cli import main
-from disttrain.hub.protocol.run_state import new_spec
-from disttrain.hub.store.joining import new_line, open_store
 from disttrain.training.config import dump, load_config
 from disttrain.training.config.published import named_code
+from tests.cli.launch.commands import a_line, refusal
 from tests.cli.launch.launchers import Launched, write_config
 
 DISTTRAIN = [sys.executable, "-m", "disttrain.cli"]
-
-
-def refusal(capsys, *arguments):
-    with pytest.raises(SystemExit) as end:
-        main(list(arguments))
-    assert end.value.code == 2
-    return capsys.readouterr().err
-
-
-def a_line(folder, config=None):
-    line = new_line(str(folder / "shared"))
-    if config is not None:
-        with open_store(line) as store:
-            store.create("run", new_spec(1, config=config).encode())
-    return line.text()
 
 
 def test_a_line_where_no_run_with_a_config_is_gets_one_line(capsys, tmp_path):

@@ -2,10 +2,11 @@
 
 import re
 import sys
-import time
 
 import pytest
 from safetensors.torch import load
+
+from tests.cli.launch.host_logs import text_of, wait_for
 
 pytestmark = pytest.mark.slow
 MODEL, STEPS = "HuggingFaceTB/SmolLM2-135M-Instruct", 48
@@ -74,17 +75,3 @@ def test_one_site_joins_late_is_killed_and_comes_back_and_both_end_with_the_same
     adapters = [(host.folder / "adapter" / "adapter_model.safetensors").read_bytes() for host in (home, office)]
     assert adapters[0] == adapters[1]
     assert all(each.any() for name, each in load(adapters[0]).items() if "lora_B" in name)
-
-
-def text_of(path):
-    return path.read_text(errors="replace") if path.exists() else ""
-
-
-def wait_for(condition, *hosts):
-    deadline = time.monotonic() + 400
-    while not (found := condition()):
-        said = "\n".join(text_of(host.folder / "said") for host in hosts)
-        assert time.monotonic() < deadline, said
-        assert "Traceback" not in said, said
-        time.sleep(0.1)
-    return found

@@ -1,44 +1,20 @@
 """A run of a config is begun on a line that was made for it, and stopped from outside."""
 
 import json
-from functools import partial
 
 import pytest
 
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
-from tests.cli.launch.launchers import ENVIRONMENT, write_config
-from tests.cli.launch.programs import Program, command_by_forks
-from tests.cli.launch.test_join_command import a_line, refusal
+from tests.cli.launch.commands import ENDLESS, a_line, command as command, ended, refusal
+from tests.cli.launch.launchers import write_config
 from tests.waiting import wait_until
-
-ENDLESS = "strategy.name=thin_link", "training.steps=99999", "recording.report=false", "recording.log_every=1"
-
-
-@pytest.fixture
-def command(server, tmp_path):
-    """``command(*arguments)``: a running command of `disttrain`, which does not outlive the test."""
-    programs = []
-
-    def start(*arguments):
-        programs.append(Program(server, partial(command_by_forks, tmp_path, *arguments), ENVIRONMENT))
-        return programs[-1]
-
-    yield start
-    for program in programs:
-        program.kill()
-        program.communicate(30)
 
 
 @pytest.fixture
 def hub(tmp_path):
     with OwnHub("127.0.0.1", tmp_path / "hub") as hub:
         yield hub
-
-
-def ended(program):
-    output, error = program.communicate(60)
-    return program.returncode, output + error
 
 
 def line_of(first_host):

@@ -10,15 +10,8 @@ from pathlib import Path
 import pytest
 
 from disttrain.cli import main
+from tests.cli.planning.plans import planned
 from tests.training.small_run import write_config
-
-EMULATED = ("launch.emulated_step_time=50ms", "launch.threads=1")
-
-
-def planned(capsys, config, *arguments):
-    with pytest.raises(SystemExit) as ending:
-        main(["plan", str(config), *EMULATED, *arguments])
-    return ending.value.code, *capsys.readouterr()
 
 
 def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch):

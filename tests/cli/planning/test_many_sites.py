@@ -6,7 +6,7 @@ import pytest
 
 from disttrain.cli.planning.command import load_config_or_model, plan
 from disttrain.strategies.auto.speedup import speedup_of_rounds
-from tests.cli.planning.test_sharding import CONFIG
+from tests.cli.planning.plans import CONFIG
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from disttrain.training.config import load_config
 from disttrain.training.simulation.memory import activation_bytes
 from disttrain.worlds.world import CPU
 from tests.cli.launch.launchers import ROOT
-from tests.cli.planning.test_command import planned
+from tests.cli.planning.plans import planned
 from tests.training.small_run import PREFERENCE, write_config
 
 GB = 10**9

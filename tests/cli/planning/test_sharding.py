@@ -1,7 +1,6 @@
 """Plans for sharded workers, and the line about memory with which a run begins."""
 
 import re
-from pathlib import Path
 
 import pytest
 import torch
@@ -18,8 +17,8 @@ from disttrain.strategies import DDPCastConfig
 from disttrain.strategies.base import Strategy
 from disttrain.tasks.data.base import TokenTask
 from disttrain.training.config import load_config
+from tests.cli.planning.plans import CONFIG
 
-CONFIG = Path(__file__).parents[3] / "configs" / "quickstart.yaml"
 LARGE = ("model.width=2048", "model.layers=16", "model.heads=16", "optimizer.name=adamw", "strategy.name=auto")
 
 

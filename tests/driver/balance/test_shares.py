@@ -28,7 +28,7 @@ from disttrain.training.worker.results import Results
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process import memory
 from disttrain.worlds.timer import Effort
-from tests.training.test_uneven_runs import DIGITS, assert_same_run
+from tests.training.uneven_runs import DIGITS, assert_same_run
 
 ROUNDS = ("strategy.name=diloco", "strategy.period=8")
 

@@ -15,10 +15,10 @@ from disttrain.hub.store.joining import OwnHub
 from disttrain.recording.status import text
 from disttrain.recording.status.watch import fetch_view
 from disttrain.recording.summary import summary_lines
-from tests.hub.private.test_sites import FEDAVG, coordinator, enter_all, started, three, train  # noqa: F401
+from tests.hub.private.sites import FEDAVG, coordinator as coordinator, enter_all, started, three, train
 from tests.training.integrations import sites as threads
+from tests.training.integrations.broken_sites import noise
 from tests.training.integrations.sites import Site
-from tests.training.integrations.test_broken_sites import noise
 
 SHORT = FEDAVG | {"steps": 16}
 
@@ -46,7 +46,7 @@ def assert_one_model(sites, steps):
     "strategy", [FEDAVG, *(pytest.param({"strategy": name}, marks=pytest.mark.slow) for name in ("auto", "thin_link"))]
 )
 @pytest.mark.parametrize("weights", ["same", "other"])
-def test_every_round_has_all_sites(study, coordinator, monkeypatch, weights, strategy):  # noqa: F811
+def test_every_round_has_all_sites(study, coordinator, monkeypatch, weights, strategy):
     network, made = threads.network, []
 
     def unlike_network(*arguments):
@@ -65,7 +65,7 @@ def test_every_round_has_all_sites(study, coordinator, monkeypatch, weights, str
 
 
 @three
-def test_the_steps_of_a_discarded_round_do_not_count(study, coordinator):  # noqa: F811
+def test_the_steps_of_a_discarded_round_do_not_count(study, coordinator):
     sites = train(enter_all(study, SHORT, west={"harm": noise(math.nan, [5])}))
     coordinator.result(30)
     for site in sites:
@@ -112,7 +112,7 @@ def resume(study, name, state, settings=SHORT):
 
 @three
 @pytest.mark.parametrize("settings", [SHORT, pytest.param({"period": 4, "steps": 16}, marks=pytest.mark.slow)])
-def test_sites_go_on_from_the_first_ones_checkpoint(study, coordinator, settings):  # noqa: F811
+def test_sites_go_on_from_the_first_ones_checkpoint(study, coordinator, settings):
     """The others have made more steps, but in no further round."""
     states = states_at(enter_all(study, settings), 8, 9, 11)
     coordinator.result(30)
@@ -126,7 +126,7 @@ def test_sites_go_on_from_the_first_ones_checkpoint(study, coordinator, settings
 
 
 @three
-def test_a_site_with_later_rounds_is_refused_until_it_is_the_first(study, coordinator):  # noqa: F811
+def test_a_site_with_later_rounds_is_refused_until_it_is_the_first(study, coordinator):
     states = states_at(enter_all(study, SHORT), 4, 12)
     coordinator.result(30)
     coordinator = continue_on_a_new_hub(study)

@@ -19,7 +19,7 @@ from disttrain.hub.store.join_lines import parse_private_hub
 from disttrain.hub.store.joining import new_private_line, open_store
 from disttrain.hub.store.members import MemberList, SiteIdentity, SiteMember
 from disttrain.hub.store.secret import Secret
-from tests.hub.protocol.test_the_past import pause_often
+from tests.hub.protocol.written_runs import pause_often
 from tests.hub.store.backups import back_up, only_its_identity, put_back
 from tests.waiting import wait_until
 

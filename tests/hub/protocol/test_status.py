@@ -1,10 +1,7 @@
 """``disttrain status`` tells who trains from the log alone, and writes nothing."""
 
-import itertools
 import json
 import socket
-import threading
-from contextlib import contextmanager
 from pathlib import Path
 from typing import get_args
 
@@ -29,23 +26,10 @@ from disttrain.recording.status.text import status
 from disttrain.recording.status.view import RunCondition, SiteCondition
 from disttrain.recording.status.watch import fetch_view
 from tests.hub.protocol.workers import QUICK, RealClock, Run
+from tests.hub.protocol.written_runs import PATIENT, beating, record_of, with_records, written
 from tests.hub.store.memory import FaultyStore, MemoryStore
 
 ROOT = Path(__file__).parents[3]
-PATIENT = Timeouts(silence=1)
-
-
-def written(notices=(), rounds=(), **newest):
-    """Returns the store of a run of three founders that nobody runs. ``rounds`` lists each round's contributors."""
-    store = MemoryStore()
-    store.create("run", RunSpec(protocol=PROTOCOL, founders=3, place="p", host="office").encode())
-    for number, (kind, worker, text) in enumerate(notices):
-        store.create(f"notice/{number}", Notice(kind=kind, nonce="n", worker=worker, text=text).encode())
-    for number, workers in enumerate(rounds, 1):
-        parts = [Contribution(worker=each, step=8 * number, size=0, progress=Progress(loss=2 + each)) for each in workers]
-        record = Record(number=number, contributions=parts, members=workers, notices=len(notices), tokens=100 * number, **newest)
-        store.create(f"record/{number}", record.encode())
-    return store
 
 
 def test_a_validation_has_its_step_for_the_last_one_comes_after_all_rounds():
@@ -121,37 +105,6 @@ def test_a_line_without_a_run_or_a_hub_is_the_users_mistake():
     store.down = True
     with pytest.raises(UserError, match="the request was lost"):
         status(store, QUICK)
-
-
-def record_of(number, counted=(0, 1, 2), steps=0, **fields):
-    """Returns a record of payloads of 1 MB, in which worker W has the loss 2 + W."""
-    parts = [Contribution(worker=each, step=8 * number, size=10**6, progress=Progress(loss=2 + each)) for each in counted]
-    return Record(**{"number": number, "contributions": parts, "members": (0, 1, 2), "steps": steps} | fields)
-
-
-def with_records(store, records):
-    for record in records:
-        store.create(f"record/{record.number}", record.encode())
-    return store
-
-
-@contextmanager
-def beating(store, round, workers=(0, 1, 2)):
-    """Lets these workers show life in an open round."""
-    ended = threading.Event()
-
-    def heartbeat():
-        for count in itertools.takewhile(lambda _: not ended.wait(0.01), itertools.count()):
-            for worker in workers:
-                MemoryStore(store.shared).create(f"round/{round}/alive/{worker}/{count}", b"")
-
-    thread = threading.Thread(target=heartbeat)
-    thread.start()
-    try:
-        yield
-    finally:
-        ended.set()
-        thread.join()
 
 
 def test_the_coordinator_late_sites_refusals_bytes_and_a_stop_are_told():

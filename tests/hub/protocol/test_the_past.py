@@ -14,6 +14,7 @@ from disttrain.hub.protocol.run_state import NOTICES_IN_A_SUMMARY, RunState, new
 from disttrain.hub.store.hub_client import HubStore
 from disttrain.recording.status.watch import fetch_view
 from tests.hub.protocol.workers import QUICK, BucketRun, HubRun, Run, notices_of
+from tests.hub.protocol.written_runs import pause_often
 from tests.waiting import wait_until
 
 KINDS = st.sampled_from(["load", "pause", "ready", "ready", "gone", "call", "here", "coordinates", "resigns", "stop"])
@@ -64,12 +65,6 @@ def test_records_do_not_grow_with_the_dead():
         sizes.append(len(record.lost))
     assert max(sizes) == rules.MOST_LOST + 1
     assert rules.lost(spec, record, notices) == {worker: "why" if worker % 2 else rules.SILENT for worker in range(1, 100)}
-
-
-def pause_often(state, times, worker=0):
-    for _ in range(times):
-        state.post("pause", worker)
-        state.post("ready", worker)
 
 
 @pytest.mark.parametrize("kind", [Run, BucketRun])

@@ -18,10 +18,8 @@ from disttrain.hub.store.hub_requests import ROOT
 from disttrain.hub.store.join_lines import HubAddress
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
 from disttrain.hub.store.secret import Secret
-from tests.hub.store.test_hub_guards import scene, scene_with  # noqa: F401
+from tests.hub.store.scenes import scene as scene, scene_with as scene_with
 from tests.releases.conftest import HERE, having
-
-# ruff: noqa: F811
 
 DAY = 86400
 

@@ -20,7 +20,7 @@ from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
 from tests.fake_cuda import FakeCuda
-from tests.strategies.test_on_a_gpu import drive
+from tests.strategies.gpu_steps import drive
 
 STEP_SECONDS = 0.1
 WIDTH = 128

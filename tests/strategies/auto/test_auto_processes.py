@@ -13,8 +13,8 @@ from disttrain.core.parameters import sha256_of
 from disttrain.strategies import AutoConfig
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from disttrain.training.config import load_config
+from tests.training.own_script import run_script
 from tests.training.small_run import interrupted, train, write_config
-from tests.training.test_run import run_script
 
 pytestmark = pytest.mark.slow
 AUTO = ("strategy.name=auto", "training.validate_every=0")

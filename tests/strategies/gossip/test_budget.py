@@ -17,7 +17,7 @@ from disttrain.strategies.topology import (
 from disttrain.strategies.topology.base import TopologyConfig
 from disttrain.training.config import RunConfig
 from tests.strategies.gossip.dense import TOPOLOGIES
-from tests.strategies.gossip.test_mixers import track
+from tests.strategies.gossip.trajectories import track
 from tests.strategies.local_updates.drive import begun, local_step, quadratic, start
 
 D = 6

@@ -9,10 +9,10 @@ from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesCon
 from disttrain.strategies.topology import CompleteConfig, RingConfig
 from tests.reference.gossip import gradient_tracking, noloco, quasi_global
 from tests.strategies.gossip.dense import TOPOLOGIES, matrices
+from tests.strategies.gossip.trajectories import STEPS, D, track
 from tests.strategies.local_updates.drive import GAMMA, begun, close, quadratic, run, start
 
 talk = st.sampled_from([AlwaysConfig(), SometimesConfig(probability=0.4)])
-D, STEPS = 4, 10
 
 
 def updates_of(gradient):
@@ -39,22 +39,6 @@ def test_noloco(topology, communication, n, period, seed):
     expected = noloco(x0, matrices(strategy, STEPS), updates_of(gradient), period, 0.5, 0.7, 0.6)
     assert close(trace, expected)
     assert close(result, expected[-1].mean(0))
-
-
-def track(strategy, gradient, x0, n):
-    """Parameters after every step, and what the optimizer stepped by, ``[steps, n, d]``."""
-    begun(strategy, n, x0)
-    trace, estimates = [], []
-    for step in range(1, STEPS + 1):
-        x = strategy.x
-        own = torch.from_numpy(np.array([gradient(worker, step, row.numpy()) for worker, row in enumerate(x)]))
-        (estimate,) = strategy.reduce(strategy.layout.units, [own])
-        estimates.append(estimate.numpy().copy())
-        assert strategy.before_step()
-        x -= GAMMA * estimate
-        strategy.after_step()
-        trace.append(x.numpy().copy())
-    return np.array(trace), np.array(estimates)
 
 
 @given(st.sampled_from(TOPOLOGIES), talk, st.integers(1, 9), st.integers(1, 3), st.integers(0, 2**20))

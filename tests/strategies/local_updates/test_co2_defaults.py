@@ -15,10 +15,9 @@ from disttrain.training.integrations.attach import chosen
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import StepTimer
 from tests.driver.loops import logged
-from tests.strategies.test_gradients_in_few_bits import Loop, engine_of, gradients_for
-from tests.training.integrations.test_between_hosts import EQUAL, RESUME, STOP, console
+from tests.strategies.loops import Loop, engine_of, gradients_for
+from tests.training.host_runs import EQUAL, RESUME, SHARDED, STOP, config as config, console, distance, in_turn, records, succeed
 from tests.training.small_run import write_config
-from tests.training.test_sharded import SHARDED, config as config, distance, in_turn, records, succeed
 
 FIXED = {"keeps_progress": True, "fits_link": False}
 

@@ -16,18 +16,12 @@ from disttrain.strategies import (
 )
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from tests.strategies.local_updates.drive import GAMMA, begun, close, layout_of, local_step, quadratic, recorded, run, start
+from tests.strategies.local_updates.methods import stepping
 
 N, D, PERIOD = 3, 8, 4
 SIZES = {"a.w": 2, "b.w": 3, "c.w": 2, "d.w": 1}
 ENDS = [11, 12]  # in mid-round, and with a round
 DILOCO = DiLoCoConfig(period=PERIOD, outer_lr=0.7, outer_momentum=0.6)
-
-
-def stepping(config, outer):
-    """The strategy with an outer step that its config does not allow."""
-    strategy = config.build()
-    strategy.outer = outer
-    return strategy
 
 
 def results(strategy, gradient, n=N, steps=11, seed=0):

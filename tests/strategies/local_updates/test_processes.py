@@ -11,7 +11,7 @@ from disttrain.driver.attachment import attach
 from disttrain.strategies import LocalSGDConfig
 from tests.parity import loss
 from tests.strategies.local_updates.drive import begun, local_step
-from tests.strategies.local_updates.test_parity import COMPRESSED, METHODS
+from tests.strategies.local_updates.methods import COMPRESSED, METHODS
 from tests.strategies.trained import Trained, not_resumed_alike
 
 STEPS, STOP = 14, (6, 8)  # in mid-round or in a warm-up, and where a round of 4 closes: with an exchange under way, if it may be

@@ -8,7 +8,7 @@ from hypothesis import assume, given, strategies as st
 from disttrain.strategies import CO2Config, DiLoCoConfig, SlowMoConfig
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from tests.strategies.local_updates.drive import begun, local_step
-from tests.strategies.local_updates.test_identities import stepping
+from tests.strategies.local_updates.methods import stepping
 
 
 def co2(beta, **settings):

@@ -13,8 +13,8 @@ from disttrain.core.versions import Format
 from disttrain.tasks.data import cache, preferences
 from disttrain.tasks.data.cache import cache_folder
 from disttrain.tasks.data.preferences import AnswersConfig
+from tests.tasks.data.bpe import save_bpe
 from tests.tasks.data.chats import sequences, write_lines
-from tests.tasks.data.test_text import save_bpe
 
 LINES = [{"prompt": f"{number} + 1 = ", "completion": f"{number + 1}", "other": "x"} for number in range(40)]
 

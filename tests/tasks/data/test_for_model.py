@@ -13,8 +13,8 @@ from disttrain.tasks.data.preferences import AnswersConfig, NextLineConfig
 from disttrain.tasks.data.preparation import prepare
 from disttrain.tasks.data.prepared import PreparedConfig
 from disttrain.tasks.data.text import PythonSourceConfig, TextConfig
+from tests.tasks.data.bpe import save_bpe
 from tests.tasks.data.chats import UNMARKED, save_tokenizer
-from tests.tasks.data.test_text import save_bpe
 
 
 @pytest.fixture(autouse=True)

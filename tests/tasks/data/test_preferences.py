@@ -8,7 +8,7 @@ import torch
 
 from disttrain.tasks.data.base import CERTAIN, UNSCORED, PairTask, TokenTask
 from disttrain.tasks.data.preferences import AnswersConfig, NextLineConfig, PreferencesConfig
-from tests.tasks.data.test_text import save_bpe
+from tests.tasks.data.bpe import save_bpe
 
 LINES = [{"prompt": f"{number} + 1 = ", "chosen": f"{number + 1}", "rejected": f"{number + 2}!"} for number in range(40)]
 

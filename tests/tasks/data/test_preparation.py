@@ -22,7 +22,7 @@ from disttrain.tasks.data.finding import documents_at
 from disttrain.tasks.data.pieces import read_pieces
 from disttrain.tasks.data.preparation import find_inputs, prepare
 from disttrain.tasks.data.prepared import open_tokens, read_manifest
-from tests.tasks.data.test_text import SENTENCE, save_bpe
+from tests.tasks.data.bpe import SENTENCE, save_bpe
 
 ROOT = Path(__file__).parents[3]
 FILES = {"a.txt": "one\ntwo\n" * 40, "deep/b.md": "drei žluťoučký 漢字 🦊\n" * 30, "empty.txt": "", "c.txt": "x" * 700}

@@ -17,7 +17,7 @@ from disttrain.tasks.data.finding import documents_at
 from disttrain.tasks.data.preparation import prepare
 from disttrain.tasks.data.prepared import PreparedConfig
 from disttrain.training.config import load_config
-from tests.tasks.data.test_text import save_bpe
+from tests.tasks.data.bpe import save_bpe
 from tests.training.small_run import train
 
 ROOT = Path(__file__).parents[3]

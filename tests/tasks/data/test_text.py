@@ -6,13 +6,12 @@ import numpy as np
 import pytest
 import torch
 from hypothesis import given, strategies as st
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from tokenizers import Tokenizer, models, pre_tokenizers
 
 from disttrain.tasks.data import data_sources, encoders
 from disttrain.tasks.data.encoders import TokenizerEncoder, load_encoder
 from disttrain.tasks.data.text import TextConfig
-
-SENTENCE = "the quick brown fox jumps over the lazy dog\n"
+from tests.tasks.data.bpe import SENTENCE, save_bpe
 
 
 @pytest.fixture(autouse=True)
@@ -29,19 +28,6 @@ def library(folder):
     for i in range(30):
         (folder / ("corpus/deep" if i % 2 else "corpus") / f"{i}.txt").write_text(f"text {i}")
     (folder / "corpus/image.png").write_bytes(b"\xff\xfe")
-
-
-def save_bpe(path, special="<|endoftext|>", configure=lambda tokenizer: None):
-    """Train a byte-level BPE on a sentence, so that any text can be encoded and decoded, and save it."""
-    tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    alphabet = pre_tokenizers.ByteLevel.alphabet()
-    trainer = trainers.BpeTrainer(show_progress=False, vocab_size=300, special_tokens=[special], initial_alphabet=alphabet)
-    tokenizer.train_from_iterator([SENTENCE], trainer)
-    configure(tokenizer)
-    tokenizer.save(str(path))
-    return tokenizer
 
 
 def save_words(path, vocabulary, unknown=None):

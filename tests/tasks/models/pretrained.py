@@ -10,6 +10,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 import torch
 
+SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 VOCABULARY = 300
 TEMPLATE = (
     "{% for m in messages %}<start>{{ m.role }}\n{{ m.content }}<end>{% endfor %}"

@@ -10,8 +10,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from disttrain.cli import main
-from disttrain.cli.launch.worker import work
 from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.weights import load_weights
@@ -24,26 +22,11 @@ from disttrain.training.worker.session import Session
 from disttrain.training.worker.settling import settle
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
-from tests.tasks.models.pretrained import VOCABULARY, save_model, write_config
+from tests.tasks.models.commands import command, summaries_of, summary, train_here
+from tests.tasks.models.pretrained import SMOL, VOCABULARY, save_model, write_config
 from tests.training.small_run import train
 
 LORA = {"lora": {"rank": 2}}
-SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-
-
-def command(*arguments):
-    with pytest.raises(SystemExit) as ended:
-        main([str(each) for each in arguments])
-    return ended.value.code
-
-
-def train_here(config, folder, *settings):
-    """Trains as the only worker, in this process; returns the exit code."""
-    return work([str(config), f"run.directory={folder}", "launch.threads=1", *settings], StopRequest(), RankInfo()).code
-
-
-def summary(run):
-    return json.loads((run / "summary.json").read_text())
 
 
 def newest_checkpoint(run):
@@ -227,10 +210,6 @@ def test_two_hosts_take_worker_0s_commit_and_equal_their_simulation(launched, hu
     expected = torch.nn.functional.cross_entropy(module(inputs).flatten(0, 1), targets.flatten(), ignore_index=UNSCORED)
     assert ends[0][1]["validation_loss"] == pytest.approx(expected.item(), rel=1e-5)
     assert command("merge", tmp_path / "run") == 0
-
-
-def summaries_of(config, folder, variants):
-    return [train(config, folder / str(number), *settings)[1] for number, settings in enumerate(variants)]
 
 
 @pytest.mark.slow

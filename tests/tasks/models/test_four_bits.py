@@ -21,9 +21,9 @@ from disttrain.training.worker.handshake import shared_settings
 from disttrain.worlds.by_value import is_frozen
 from tests.cli.launch.launchers import ROOT, Launched
 from tests.manual.frames import line_to_join
+from tests.tasks.models.adapters import GPT2, TASK, TOKENS, build, trained, write_run
+from tests.tasks.models.commands import command, summaries_of, summary, train_here
 from tests.tasks.models.pretrained import VOCABULARY, follow_the_hint, write_config
-from tests.tasks.models.test_fine_tuning import command, summaries_of, summary, train_here
-from tests.tasks.models.test_lora import GPT2, TASK, TOKENS, build, trained, write_run
 
 pytestmark = pytest.mark.skipif(not four_bits.is_installed(), reason="needs the extra qlora")
 QLORA = {"lora": {"rank": 2, "base_bits": 4}}

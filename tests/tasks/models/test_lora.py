@@ -11,35 +11,11 @@ from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import leave_out_frozen, left_out, sha256_of_base
 from disttrain.core.parameters import train_only
 from disttrain.recording.weights import export_weights, load_weights, stored_weights
-from disttrain.tasks.data.base import CERTAIN, UNSCORED, TokenTask
+from disttrain.tasks.data.base import CERTAIN, UNSCORED
 from disttrain.tasks.models import HuggingFaceConfig, Lora, huggingface
 from disttrain.tasks.objectives import NextToken, Preference
-from disttrain.training.config import RunConfig, dump
-from tests.tasks.models.pretrained import GENERATION, TEMPLATE, VOCABULARY, save_model
-
-TASK = TokenTask(VOCABULARY, 16)
-TOKENS = torch.arange(24).reshape(2, 12) * 7
-GPT2 = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 16}
-
-
-def build(path, **lora):
-    torch.manual_seed(0)
-    return HuggingFaceConfig(path=str(path), lora=Lora(**{"rank": 2} | lora)).build(TASK)
-
-
-@torch.no_grad()
-def trained(module, size=0.1):
-    for parameter in module.parameters():
-        if parameter.requires_grad:
-            parameter += size * torch.randn_like(parameter)
-    return module
-
-
-def write_run(folder, model, module):
-    folder.mkdir()
-    (folder / "config.yaml").write_text(dump(RunConfig(model=model, data={"name": "text", "paths": [str(folder)]})))
-    export_weights(module, folder / "model.safetensors")
-    return folder
+from tests.tasks.models.adapters import GPT2, TASK, TOKENS, build, trained, write_run
+from tests.tasks.models.pretrained import GENERATION, TEMPLATE, save_model
 
 
 def test_the_defaults_are_all_linear_layers_and_are_said(base):

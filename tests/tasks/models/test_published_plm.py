@@ -1,11 +1,8 @@
 """PLM's published files load into ``model.name=plm``, with any sizes that their ``config.json`` can name."""
 
-import json
-
 import pytest
 import torch
 from pydantic import ValidationError
-from safetensors.torch import save_file
 
 from disttrain.cli.exporting import export_run
 from disttrain.core.errors import UserError
@@ -13,34 +10,13 @@ from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.core.parameters import train_only
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.models import HuggingFaceConfig, PlmConfig
-from tests.tasks.models.test_lora import TOKENS, trained, write_run
+from tests.tasks.models.adapters import TOKENS, trained, write_run
+from tests.tasks.models.published_plm import published as published
 
 transformers = pytest.importorskip("transformers")
 
 TASK = TokenTask(200, 16)
-SETTINGS = {
-    "vocab_size": 200, "hidden_size": 18, "num_hidden_layers": 2, "num_attention_heads": 3, "num_key_value_heads": 3,
-    "intermediate_size": 20, "kv_lora_rank": 8, "qk_nope_head_dim": 10, "qk_rope_head_dim": 4, "v_head_dim": 9,
-    "q_lora_rank": None, "rope_theta": 50.0, "rms_norm_eps": 1e-6, "tie_word_embeddings": True,
-}  # fmt: skip
 OURS = {"width": 18, "layers": 2, "heads": 3, "feedforward": 20, "kv_rank": 8, "nope_head": 10, "rope_head": 4, "value_head": 9}
-
-
-@pytest.fixture
-@torch.no_grad()
-def published(tmp_path):
-    """A folder in PLM's layout, and its logits by DeepSeek-V2's code in transformers, with the gate tied to the up-projection."""
-    torch.manual_seed(0)
-    settings = transformers.DeepseekV2Config(**SETTINGS, hidden_act="relu", first_k_dense_replace=2, initializer_range=0.3)
-    theirs = transformers.DeepseekV2ForCausalLM(settings).eval()
-    for layer in theirs.model.layers:
-        layer.mlp.gate_proj.weight = layer.mlp.up_proj.weight
-    for parameter in theirs.parameters():
-        parameter.copy_((parameter + 0.1 * torch.randn_like(parameter)).bfloat16())
-    weights = {name: x.bfloat16() for name, x in theirs.state_dict().items() if "gate" not in name and "lm_head" not in name}
-    save_file(weights, tmp_path / "model.safetensors")
-    (tmp_path / "config.json").write_text(json.dumps(SETTINGS | {"model_type": "plm", "hidden_act": "relu2"}))
-    return str(tmp_path), theirs(TOKENS).logits
 
 
 def test_published_files_give_the_same_logits(published):

@@ -9,9 +9,9 @@ from disttrain.cli.exporting import export_run
 from disttrain.core import versions
 from disttrain.tasks.models import HuggingFaceConfig, Lora
 from disttrain.training.config import load_config
+from tests.tasks.models.adapters import TASK, TOKENS, trained, write_run
+from tests.tasks.models.commands import command, summary, train_here
 from tests.tasks.models.pretrained import VOCABULARY, save_model, write_config
-from tests.tasks.models.test_fine_tuning import command, summary, train_here
-from tests.tasks.models.test_lora import TASK, TOKENS, trained, write_run
 
 SIZES = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
 TEXT = SIZES | {"vocab_size": VOCABULARY, "num_key_value_heads": 2, "pad_token_id": 0, "bos_token_id": 0, "eos_token_id": 1}

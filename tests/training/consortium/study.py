@@ -177,3 +177,7 @@ def study(server, tmp_path):
         program.kill()
         print("-----", *program.communicate(10), sep="\n")
     made.hub.close()
+
+
+def finish(*programs):
+    return [ended(each) for each in programs]

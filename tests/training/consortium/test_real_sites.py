@@ -9,23 +9,13 @@ import pytest
 import torch
 
 from disttrain.core import random
-from disttrain.federated import federated_algorithms
 from disttrain.recording.report.page import render, site_table
 from disttrain.recording.report.reading import read_run
-from tests.training.consortium.study import COMPRESSED, CRASHED, NAMES, answering, crash_at, ended
+from tests.training.consortium.algorithms import BUILT_IN, SETTINGS
+from tests.training.consortium.study import COMPRESSED, CRASHED, NAMES, answering, crash_at, ended, finish
 from tests.waiting import wait_until
 
 slow = pytest.mark.slow
-SETTINGS = {
-    "scafcom": ["federated.algorithm.compressor={name: top_k, ratio: 0.1}"],
-    "scallion": ["federated.algorithm.compressor.name=qsgd"],
-    "fedprox": ["federated.ordering.name=curriculum", "federated.participation.name=cyclic", "schedule.name=wsd"],
-}
-BUILT_IN = [name for name in federated_algorithms.names() if federated_algorithms[name].__module__.startswith("disttrain.")]
-
-
-def finish(*programs):
-    return [ended(each) for each in programs]
 
 
 @slow

@@ -11,8 +11,8 @@ from torch import nn
 
 from disttrain.recording.report.page import site_table
 from disttrain.recording.report.reading import read_run
-from tests.training.consortium.study import COMPRESSED, CRASHED, NAMES, answering, command, crash_at, ended
-from tests.training.consortium.test_real_sites import BUILT_IN, SETTINGS, finish
+from tests.training.consortium.algorithms import BUILT_IN, SETTINGS
+from tests.training.consortium.study import COMPRESSED, CRASHED, NAMES, answering, command, crash_at, ended, finish
 from tests.training.federating.sites import Net, loss_with_a_metric, per_token, train
 from tests.waiting import wait_until
 

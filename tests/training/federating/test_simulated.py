@@ -21,7 +21,7 @@ from disttrain.federated import federated_algorithms
 from disttrain.optim import optimizers
 from tests.fake_cuda import FakeCuda
 from tests.fake_machine import machine
-from tests.training.consortium.test_real_sites import BUILT_IN
+from tests.training.consortium.algorithms import BUILT_IN
 from tests.training.federating.sites import Net, everybodys, images_of, per_token
 
 SHORT = ("federated.rounds=2", "federated.local_steps=3", "federated.batch_size=8")

@@ -10,6 +10,7 @@ from torch import nn
 
 import disttrain
 from disttrain.core.parameters import sha256_of
+from disttrain.hub.protocol.messages import Record
 from disttrain.hub.store import joining
 from disttrain.strategies.auto.strategy import Auto
 from tests.hub.store.memory import MemoryObjects, MemoryStore
@@ -114,3 +115,11 @@ def together(line, *sites):
 
     with ThreadPoolExecutor(len(sites)) as threads:
         return list(threads.map(run, range(len(sites))))
+
+
+WIDE = {"width": 1024, "optimizer": adamw(3e-3)}  # a small payload stands in the record, and gets no mean
+
+
+def records(line, folder=""):
+    store = joining.open_store(line)
+    return sorted((Record.decode(store.get(name)) for name in store.list(f"{folder}record/")), key=lambda each: each.number)

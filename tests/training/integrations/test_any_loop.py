@@ -13,14 +13,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.training.integrations.ddp_loop import begun, small_model
 from tests.training.integrations.hosts import said
 
 STEPS = 8
-
-
-def small_model():
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(6, 33), nn.Tanh(), nn.Linear(33, 3))
 
 
 def loss(model, step):
@@ -38,12 +34,6 @@ def train(model, optimizer, steps=range(STEPS)):
 
 def flat(module):
     return torch.cat([p.detach().flatten() for p in module.parameters()])
-
-
-def begun(*strategy, **settings):
-    model = DistributedDataParallel(small_model())
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    return model, optimizer, disttrain.attach(model, optimizer, *strategy, **settings)
 
 
 CASES = {

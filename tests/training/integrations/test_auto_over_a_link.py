@@ -9,7 +9,7 @@ import pytest
 import disttrain
 from tests.cli.emulation.emulated import Emulation, needs_root
 from tests.training.integrations.hosts import digest, quiet
-from tests.training.integrations.test_trainer import trainer
+from tests.training.integrations.trainers import trainer
 
 SCRIPT = """
 import json, os, sys, time

@@ -17,18 +17,27 @@ from disttrain.core.versions import Format
 from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig, SOAPConfig
 from disttrain.training.checkpoint.state import TrainingState
 from tests.hosts import PORT, internet as internet
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
+from tests.training.host_runs import (
+    EQUAL,
+    RESUME,
+    SHARDED,
+    STOP,
+    config as config,
+    console,
+    distance,
+    in_turn,
+    records,
+    succeed,
+)
+from tests.training.integrations.fixed_sites import sharded, weights_of
 from tests.training.integrations.hosts import TEXT, llama, quiet, rank, said, tokenizer
+from tests.training.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus
 from tests.training.integrations.sites import loss_of, network
-from tests.training.integrations.test_fixed_sites import sharded, weights_of
-from tests.training.integrations.test_sharded_trainers import digest, let_accelerate_shard_on_cpus
-from tests.training.integrations.test_trainer import trainer
-from tests.training.simulation.test_simulate import simulate
-from tests.training.test_sharded import SHARDED, config as config, distance, in_turn, records, succeed
+from tests.training.integrations.trainers import trainer
+from tests.training.simulation.commands import simulate
 
 slow = pytest.mark.slow
-ECONTROL, EQUAL = "strategy={name: econtrol}", ("training.shares=equal", "training.batch_size=12")
-STOP, RESUME = "training.stop_after=5", "training.resume=auto"
 
 
 def summary(folder):
@@ -37,10 +46,6 @@ def summary(folder):
 
 def simulated(config, folder, workers, *settings):
     assert not simulate(config, folder, "--workers", str(workers), "--gradients", "loop", *settings)
-
-
-def console(folder):
-    return (folder / "logs" / "console.log").read_text()
 
 
 # --- by config -------------------------------------------------------------------------------------------------------------

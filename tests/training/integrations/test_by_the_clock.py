@@ -355,7 +355,7 @@ def test_lightning_skips_steps_and_resumes_bitwise(pair):
 
 def site(folder, line, kind):
     """The second site is four times as slow. The third comes once the counts have changed, and gets them in its snapshot."""
-    from tests.training.integrations.test_joining import as_a_site
+    from tests.training.integrations.site_processes import as_a_site
 
     number, steps = as_a_site(), 200
     seconds = STEP_SECONDS * (1, 4, 2)[number]
@@ -388,7 +388,7 @@ def site(folder, line, kind):
 
 def site_that_asks(folder, line):
     """The first site has two processes, and makes half of the steps."""
-    from tests.training.integrations.test_joining import as_a_site
+    from tests.training.integrations.site_processes import as_a_site
 
     number, module, own_steps = as_a_site(), small_model(), []
     model, optimizer = module, adamw(module.parameters())

@@ -9,15 +9,13 @@ import torch
 
 from disttrain.cli import coordinator as coordinating
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.messages import Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store import joining
 from tests.hub.store.memory import MemoryStore
-from tests.training.integrations.sites import adamw, line as line, network, together
-from tests.training.integrations.test_broken_sites import LEARNED, STRATEGIES, noise
+from tests.training.integrations.broken_sites import LEARNED, STRATEGIES, noise
+from tests.training.integrations.sites import WIDE, line as line, network, records, together
 from tests.waiting import wait_until
 
-WIDE = {"width": 1024, "optimizer": adamw(3e-3)}  # a small payload stands in the record, and gets no mean
 GATHERED = ("dpsgd", "gossip", "quasi_global")
 
 
@@ -28,11 +26,6 @@ def coordinator(line, monkeypatch):
     threads = ThreadPoolExecutor(1)
     yield threads.submit(coordinating.coordinate, joining.JoinLine.parse(line))
     threads.shutdown(wait=False)
-
-
-def records(line, folder=""):
-    store = joining.open_store(line)
-    return sorted((Record.decode(store.get(name)) for name in store.list(f"{folder}record/")), key=lambda each: each.number)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "auto")) for name in STRATEGIES])

@@ -13,8 +13,8 @@ import disttrain
 from disttrain.optim import MuonConfig
 from tests.faults import cut_the_link
 from tests.training.integrations.hosts import digest
-from tests.training.integrations.test_joining import as_a_site, line as line, loss_of, network, wait_for_the_first
-from tests.training.test_elastic import summary_of
+from tests.training.integrations.site_processes import as_a_site, line as line, loss_of, network, wait_for_the_first
+from tests.training.small_run import summary_of
 
 STEPS, STEPS_ALONE = 260, 40
 pytestmark = pytest.mark.slow

@@ -9,10 +9,10 @@ import torch
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import gathered
 from disttrain.driver.elastic.optimizer_state import load_whole_state, whole_state
-from tests.optim.test_dtensors import give_gradients
+from tests.optim.sharded_modules import give_gradients
+from tests.training.integrations.broken_sites import nan_in_data
+from tests.training.integrations.sharded_site import OPTIMIZERS, model_in
 from tests.training.integrations.sites import Site, line as line, together
-from tests.training.integrations.test_broken_sites import nan_in_data
-from tests.training.integrations.test_sharded_site import OPTIMIZERS, model_in
 
 slow = pytest.mark.slow
 STRAYED = "replaced by it"

@@ -2,7 +2,6 @@
 
 import copy
 import json
-import os
 import time
 from contextlib import nullcontext
 
@@ -14,34 +13,15 @@ from torch.optim.swa_utils import AveragedModel
 
 import disttrain
 from disttrain.core.errors import UserError
-from disttrain.hub.store.joining import OwnHub, new_line
+from disttrain.hub.store.joining import new_line
 from disttrain.optim import MuonConfig
 from disttrain.training.integrations.site import CutOff
+from tests.driver.lookahead import Lookahead
 from tests.driver.loops import flat
-from tests.driver.test_copies import Lookahead
-from tests.training.integrations.hosts import TEXT, callback, digest, llama, quiet, said, tokenizer, tokens
-from tests.waiting import wait_until
+from tests.training.integrations.hosts import TEXT, callback, digest, llama, said, tokenizer, tokens
+from tests.training.integrations.site_processes import as_a_site, line as line, loss_of, network, wait_for_the_first
 
 STEPS, JOINS_AT = 160, 30
-
-
-@pytest.fixture
-def line(tmp_path):
-    with OwnHub("127.0.0.1", tmp_path / "hub") as hub:
-        yield new_line(hub.address).text()
-
-
-def as_a_site():
-    """Makes this process forget the others, and returns its number among them."""
-    quiet()
-    number = int(os.environ["RANK"])
-    for name in [name for name in os.environ if name.startswith(("RANK", "WORLD_", "LOCAL_", "MASTER_", "TORCHELASTIC"))]:
-        del os.environ[name]
-    return number
-
-
-def wait_for_the_first(folder):
-    wait_until((folder / "join now").exists, seconds=300)
 
 
 def pace(folder, step, world):
@@ -50,15 +30,6 @@ def pace(folder, step, world):
         if max((each.step for each in world.log.last.contributions), default=0) > JOINS_AT - 8:  # rounds may be late
             (folder / "join now").touch()
         time.sleep(0.5 * (len(world.log.last.contributors) < 2 and step < STEPS - 8))
-
-
-def network(seed):
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 32), nn.ReLU(), nn.Linear(32, 1))
-
-
-def loss_of(model, x):
-    return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
 def plain_loop(folder, line, first_site_has):

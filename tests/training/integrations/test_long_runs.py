@@ -22,11 +22,10 @@ from disttrain.hub.store import joining
 from disttrain.worlds import torch_world
 from disttrain.worlds.world import LaneThread
 from tests.hub.store.memory import MemoryObjects, MemoryStore
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
 from tests.training.integrations.hosts import llama, tokens
+from tests.training.integrations.site_processes import as_a_site, ask_to_stop
 from tests.training.integrations.sites import Site, line, loss_of, network  # noqa: F401
-from tests.training.integrations.test_joining import as_a_site
-from tests.training.integrations.test_stopped_sites import ask_to_stop
 from tests.waiting import wait_until
 
 # --- threads and objects ---------------------------------------------------------------------------------------------

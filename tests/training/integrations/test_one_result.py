@@ -11,7 +11,7 @@ import disttrain
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store.joining import JoinLine, open_store
 from tests.training.integrations.hosts import TEXT, digest, llama, said, tokenizer
-from tests.training.integrations.test_joining import as_a_site, line as line
+from tests.training.integrations.site_processes import as_a_site, line as line
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

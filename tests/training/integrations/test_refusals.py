@@ -8,9 +8,9 @@ import disttrain
 from disttrain.core.errors import UserError
 from disttrain.strategies import CO2Config
 from tests.kit import _in_world, run_workers
+from tests.training.integrations.ddp_loop import begun, small_model
 from tests.training.integrations.hosts import llama, quiet, tokens
-from tests.training.integrations.test_any_loop import begun, small_model
-from tests.training.integrations.test_trainer import trainer
+from tests.training.integrations.trainers import trainer
 
 
 def attached_twice():

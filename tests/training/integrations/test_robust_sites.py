@@ -12,8 +12,7 @@ from disttrain.core.errors import UserError
 from disttrain.hub.protocol.messages import Contribution, Mean, Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store import joining
-from tests.training.integrations.sites import line as line, together
-from tests.training.integrations.test_coordinated_sites import WIDE, records
+from tests.training.integrations.sites import WIDE, line as line, records, together
 
 TRIMMED = MeanConfig(rule="trimmed")
 

@@ -13,12 +13,12 @@ from disttrain.optim import SGDConfig
 from disttrain.strategies import LocalSGDConfig
 from disttrain.training.config import RunConfig
 from disttrain.training.worker.assembly import assemble
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
 from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.training.integrations.fixed_sites import TWO_BY_TWO, sharded, site_and_mesh
 from tests.training.integrations.hosts import said
-from tests.training.integrations.test_fixed_sites import TWO_BY_TWO, sharded, site_and_mesh
-from tests.training.integrations.test_sharded_site import a_line
-from tests.training.test_sharded_script import Experts, needs_unused_parameters
+from tests.training.integrations.sharded_site import a_line
+from tests.training.script_models import Experts, needs_unused_parameters
 
 slow = pytest.mark.slow
 

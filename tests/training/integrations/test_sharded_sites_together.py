@@ -18,7 +18,7 @@ from disttrain.optim import COSMOS, Muon, build_param_groups
 from disttrain.worlds.elastic_world import hub_of
 from tests.faults import cut_the_link
 from tests.training.integrations.hosts import said
-from tests.training.integrations.test_joining import loss_of, network
+from tests.training.integrations.site_processes import loss_of, network
 from tests.waiting import wait_until
 
 STEPS = 200

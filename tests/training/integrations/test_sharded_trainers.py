@@ -11,31 +11,17 @@ from torch.utils.data import DataLoader
 import disttrain
 from disttrain.cli.commands.stores import new_run
 from disttrain.core.errors import UserError
-from disttrain.core.parameters import gathered, is_sharded, sha256_of
+from disttrain.core.parameters import is_sharded, sha256_of
 from disttrain.optim import MuonConfig
 from tests.training.integrations.hosts import TEXT, callback, llama, quiet, rank, said, tokenizer
+from tests.training.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus
 from tests.training.integrations.sites import loss_of, network
-from tests.training.integrations.test_trainer import trainer
+from tests.training.integrations.trainers import trainer
 
 STEPS, slow = 12, pytest.mark.slow
 ROUNDS = {"strategy": "thin_link", "period": 3, "pace": "equal"}
 WORST_IS_BEST = {"eval_strategy": "steps", "eval_steps": 8, "metric_for_best_model": "loss", "greater_is_better": True}
 pytestmark = pytest.mark.new_processes
-
-
-def let_accelerate_shard_on_cpus():
-    """Accelerate chooses FSDP only among accelerators. All that follows from this choice works on CPUs too."""
-    from accelerate.state import AcceleratorState, DistributedType, PartialState
-
-    begin = AcceleratorState.__init__
-
-    def begin_with_fsdp(self, *args, fsdp_plugin=None, **kwargs):
-        begin(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
-        if fsdp_plugin is not None:
-            self.fsdp_plugin = fsdp_plugin
-            self.distributed_type = PartialState._shared_state["distributed_type"] = DistributedType.FSDP
-
-    AcceleratorState.__init__ = begin_with_fsdp
 
 
 def a_line(folder, sites=1):
@@ -47,10 +33,6 @@ def a_line(folder, sites=1):
 def joining(line):
     """Without a line, the run is plain FSDP."""
     return {"strategy": "ddp"} if line is None else {"join": line} | ROUNDS
-
-
-def digest(module):
-    return sha256_of({name: gathered(each.detach()) for name, each in module.named_parameters()})
 
 
 def in_a_site(function, folder, *arguments):

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.parameters import sha256_of
-from tests.training.integrations.test_joining import line as line
+from tests.training.integrations.site_processes import line as line
 
 
 def with_a_random_frozen_layer(line):

@@ -4,7 +4,6 @@ import json
 import os
 import threading
 import time
-from contextlib import closing
 
 import pytest
 import torch
@@ -14,21 +13,13 @@ from torch.distributed.fsdp import fully_shard
 
 import disttrain
 from disttrain.core.parameters import gathered, sha256_of
-from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.protocol.stopping import stop
 from disttrain.hub.store.joining import JoinLine, new_line, open_store
-from tests.optim.test_dtensors import mesh_of
+from tests.optim.sharded_modules import mesh_of
 from tests.training.integrations.hosts import callback, digest, llama, said, tokens
-from tests.training.integrations.test_joining import as_a_site, line, loss_of, network  # noqa: F401
+from tests.training.integrations.site_processes import as_a_site, ask_to_stop, line as line, loss_of, network
 
 STEPS = 64
-
-
-def ask_to_stop(text):
-    """Returns once the request is in the log, so that the step of the stop does not depend on time."""
-    with closing(RunState.open(open_store(JoinLine.parse(text)))) as run_state:
-        run_state.post("stop", text="elsewhere")
-    time.sleep(0.3)
 
 
 def loop(text, strategy, state=None, stop_in=None, steps_too_many=0):
@@ -57,7 +48,7 @@ def loop(text, strategy, state=None, stop_in=None, steps_too_many=0):
 
 
 @pytest.mark.parametrize("steps_too_many", [pytest.param(0, marks=pytest.mark.slow), 20])
-def test_a_plain_loop_stops_and_its_state_continues_bitwise(line, tmp_path, steps_too_many):  # noqa: F811
+def test_a_plain_loop_stops_and_its_state_continues_bitwise(line, tmp_path, steps_too_many):
     words = said()
     _, summary, state = loop(line, "thin_link", stop_in=10, steps_too_many=steps_too_many)
     assert (summary["status"], summary["cut_off"]) == ("stopped", None)
@@ -103,7 +94,7 @@ def two_sites(folder, text, door):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("door", "processes"), [("ddp", 3), ("fsdp", 3), ("run", 2)])
-def test_two_sites_stop_with_one_model(launched, tmp_path, line, door, processes):  # noqa: F811
+def test_two_sites_stop_with_one_model(launched, tmp_path, line, door, processes):
     (tmp_path / "script.yaml").write_text("{strategy: {name: auto}, training: {steps: 100000}, recording: {report: false}}")
     ends = launched(processes, two_sites, tmp_path, line, door, timeout=60)
     ((step, _),) = {end for end, _ in ends}

@@ -29,7 +29,7 @@ from tests.training.integrations.hosts import (
     said,
     tokens,
 )
-from tests.training.integrations.test_trainer import CO2_ALONE, aligned, saved_and_resumed, trained, trainer
+from tests.training.integrations.trainers import CO2_ALONE, aligned, saved_and_resumed, trained, trainer
 
 SITUATIONS = []
 

@@ -8,7 +8,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.parameters import sha256_of
 from tests.kit import _call, run_workers
 from tests.training.integrations.hosts import as_a_host, callback, digest, llama, outcome, own, rank, run_situations, said, tokens
-from tests.training.integrations.test_trainer import trained, trainer
+from tests.training.integrations.trainers import trained, trainer
 
 pytestmark = pytest.mark.slow
 SITUATIONS = []

@@ -6,12 +6,11 @@ from disttrain.recording.run_folder import RunFolder
 from disttrain.training.config import load_config
 from disttrain.training.simulation.federated import FederatedRun
 from disttrain.worlds.process.shutdown import StopRequest
-from tests.training.simulation.test_federated import config, federate, summary_of  # noqa: F401 - a fixture
+from tests.training.simulation.commands import PATIENT, config as config, federate
+from tests.training.small_run import summary_of
 
-PATIENT = "federated.decentralized={enough: 1.0, answer_within: 60s, patience: 600s}"  # however slow this machine is
 
-
-def test_processes_end_with_the_weights_of_the_simulation(config, tmp_path, server):  # noqa: F811
+def test_processes_end_with_the_weights_of_the_simulation(config, tmp_path, server):
     assert federate(config, tmp_path / "simulated", PATIENT, "federated.cohort=2", "federated.clients=3") == 0
     assert federate(config, tmp_path / "real", PATIENT, "federated.cohort=2", "--workers", "3") == 0
     simulated, real = summary_of(tmp_path / "simulated"), summary_of(tmp_path / "real")
@@ -21,7 +20,7 @@ def test_processes_end_with_the_weights_of_the_simulation(config, tmp_path, serv
 
 
 @pytest.mark.slow
-def test_training_finishes_after_6_of_8_processes_were_killed(config, tmp_path, server):  # noqa: F811
+def test_training_finishes_after_6_of_8_processes_were_killed(config, tmp_path, server):
     folder = RunFolder(tmp_path / "run")
     folder.claim(resume=False)
     overrides = ["federated.clients=8", "federated.decentralized={patience: 10s, forget_after: 6}", "federated.rounds=40"]
@@ -52,7 +51,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_needs_a_server_is_refused(config, tmp_path, capsys, name):  # noqa: F811
+def test_what_needs_a_server_is_refused(config, tmp_path, capsys, name):
     overrides, message = WRONG[name]
     assert federate(config, tmp_path / "run", "federated.decentralized={}", *overrides) == 2
     assert message in capsys.readouterr().err

@@ -6,7 +6,7 @@ import pytest
 
 from disttrain.recording.run_folder import read_metrics
 from simulations.shared.python_functions import functions
-from tests.training.simulation.test_federated import federate
+from tests.training.simulation.commands import federate
 
 COMMON = """
 model: {name: huggingface, path: EleutherAI/pythia-14m, lora: {rank: 8}}

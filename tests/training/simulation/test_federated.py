@@ -1,6 +1,5 @@
 """``disttrain federated``: a run from a config, its records, what it refuses, and going on with it."""
 
-import json
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +9,6 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy, dropout
 
-from disttrain.cli import main
 from disttrain.core.errors import install_hint
 from disttrain.recording.display import Display
 from disttrain.recording.run_folder import read_metrics
@@ -18,39 +16,11 @@ from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification
 from disttrain.training.config import ConfigError, load_config
 from disttrain.training.simulation.model_problem import ModelProblem
+from tests.training.simulation.commands import algorithm, config as config, federate
 from tests.training.simulation.odd_models import Branches
+from tests.training.small_run import summary_of
 
-CONFIG = """
-model: {name: mlp, hidden: [16]}
-data: {name: digits}
-partition: {name: shards}
-objective: {name: classification}
-federated: {clients: 20, cohort: 6, rounds: 12, local_steps: 3, batch_size: 4, block_size: 4}
-recording: {log_every: 4, report: false}
-"""
 D = 64 * 16 + 16 + 16 * 10 + 10
-
-
-@pytest.fixture
-def config(tmp_path):
-    path = tmp_path / "small.yaml"
-    path.write_text(CONFIG)
-    return path
-
-
-def federate(config, directory, *overrides):
-    """Run the command in this process; returns its exit code."""
-    with pytest.raises(SystemExit) as ended:
-        main(["federated", str(config), f"run.directory={directory}", "launch.threads=1", *overrides])
-    return ended.value.code
-
-
-def summary_of(directory):
-    return json.loads((directory / "summary.json").read_text())
-
-
-def algorithm(name, *settings):
-    return f"federated.algorithm.name={name}", *(f"federated.algorithm.{each}" for each in settings)
 
 
 ALGORITHMS = {

@@ -17,8 +17,8 @@ from disttrain.worlds.process.rank_info import RankInfo
 from tests.cli.launch.programs import Program
 from tests.hosts import ENVIRONMENT, PORT, internet as internet
 from tests.hub.store.servers import free_port
-from tests.training.simulation.test_decentralized import PATIENT
-from tests.training.simulation.test_federated import config as config, federate, summary_of
+from tests.training.simulation.commands import PATIENT, config as config, federate
+from tests.training.small_run import summary_of
 from tests.waiting import wait_until
 
 

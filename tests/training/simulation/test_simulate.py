@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from disttrain.cli import main
 from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.tasks.data import make_order
 from disttrain.training.config import load_config
+from tests.training.simulation.commands import simulate
 from tests.training.small_run import PREFERENCE, train, write_config
 
 DIGITS = """
@@ -31,13 +31,6 @@ def digits_config(folder: Path) -> Path:
     path = folder / "digits.yaml"
     path.write_text(DIGITS)
     return path
-
-
-def simulate(config, directory, *arguments):
-    """Run the command in this process; returns its exit code."""
-    with pytest.raises(SystemExit) as ended:
-        main(["simulate", str(config), f"run.directory={directory}", "launch.threads=1", *arguments])
-    return ended.value.code
 
 
 def summary_of(directory):

@@ -1,0 +1,27 @@
+"""Compares the end of a resumed run with the weights that its release has stored."""
+
+import torch
+from safetensors.torch import load_file
+
+from tests.releases.conftest import HERE
+
+NEAR = 0.02
+"""The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
+UNGUARDED = {("93ea49e", "co2"): 0.25}
+"""The limit for runs of COSMOS with ``parity: reference``, which scales rounding errors up to whole steps. With another torch or
+processor, their matrices end up to 0.14 away. AdamW steps their biases, so these keep the usual limit."""
+
+
+def distance(one, other, suffix=""):
+    one, other = load_file(one), load_file(other)
+    assert one.keys() == other.keys()
+    return float(torch.cat([(one[name] - other[name]).flatten() for name in one if name.endswith(suffix)]).norm())
+
+
+def assert_ends_as_stored(result, release, name, begun):
+    expected = HERE / release / "expected" / f"{name}.safetensors"
+    off = distance(result, expected) / distance(HERE / release / begun, expected)
+    print(f"{release} {name}: off by {off:.2g}")
+    assert off <= UNGUARDED.get((release, name), NEAR)
+    if (release, name) in UNGUARDED:
+        assert distance(result, expected, "bias") <= NEAR * distance(HERE / release / begun, expected, "bias")

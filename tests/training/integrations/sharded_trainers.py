@@ -1,0 +1,22 @@
+"""Lets Trainers shard on CPUs, and hashes their weights."""
+
+from disttrain.core.parameters import gathered, sha256_of
+
+
+def let_accelerate_shard_on_cpus():
+    """Accelerate chooses FSDP only among accelerators. All that follows from this choice works on CPUs too."""
+    from accelerate.state import AcceleratorState, DistributedType, PartialState
+
+    begin = AcceleratorState.__init__
+
+    def begin_with_fsdp(self, *args, fsdp_plugin=None, **kwargs):
+        begin(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
+        if fsdp_plugin is not None:
+            self.fsdp_plugin = fsdp_plugin
+            self.distributed_type = PartialState._shared_state["distributed_type"] = DistributedType.FSDP
+
+    AcceleratorState.__init__ = begin_with_fsdp
+
+
+def digest(module):
+    return sha256_of({name: gathered(each.detach()) for name, each in module.named_parameters()})

@@ -1,0 +1,14 @@
+"""Gives lanes the streams of the fake GPU."""
+
+import torch
+
+from disttrain.worlds import torch_world
+from tests.fake_machine import STREAMS
+
+GPU = torch.device("cuda", 0)
+
+
+def simulate_streams(at_once):
+    for name, fake in STREAMS.items():
+        setattr(torch.cuda, name, fake)
+    torch_world.runs_at_once = lambda lane: at_once  # as with nccl
