@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from disttrain.training.script.run import Run as Run
     from disttrain.worlds.process.rendezvous import prepare_gloo as prepare_gloo
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = ["Handle", "Privacy", "Run", "attach", "federate", "load_config", "prepare_gloo", "without_broadcast"]
 

@@ -16,14 +16,20 @@ import torch.distributed as dist
 SECONDS = 180
 
 
-def python(server, folder, arguments, workers=0, before=None):
-    """``python ARGUMENTS`` in ``folder``, alone or as workers of torchrun. Returns the worst exit code, and the output."""
+def python(server, folder, arguments, workers=0, before=None, hosts=1):
+    """``python ARGUMENTS`` in ``folder``, alone or as workers of torchrun. Returns the worst exit code, and the output.
+
+    The workers are divided evenly among imitated ``hosts``.
+    """
     listening = socket.create_server(("127.0.0.1", 0))
     port = listening.getsockname()[1]
     store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listening.detach())
     common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "TORCHELASTIC_USE_AGENT_STORE": True}
-    common |= {"WORLD_SIZE": workers, "LOCAL_WORLD_SIZE": workers}
-    environments = [common | {"RANK": rank, "LOCAL_RANK": rank} for rank in range(workers)] or [{}]
+    per_host = workers // hosts
+    common |= {"WORLD_SIZE": workers, "LOCAL_WORLD_SIZE": per_host}
+    if hosts > 1:
+        common["GLOO_SOCKET_IFNAME"] = "lo"
+    environments = [common | {"RANK": rank, "LOCAL_RANK": rank % per_host} for rank in range(workers)] or [{}]
     with tempfile.NamedTemporaryFile() as output:
         processes = [server.Process(target=_run, args=(folder, arguments, each, output.name, before)) for each in environments]
         try:

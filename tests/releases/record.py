@@ -2,7 +2,7 @@
 
     python -m tests.releases.record
 
-records the present code under its version, or under `--name`.
+records the last commit, in a folder with that commit's name. By this name, tests find the release's code in the history.
 """
 
 import argparse
@@ -17,6 +17,7 @@ import tempfile
 from pathlib import Path
 
 import disttrain
+from tests.history import git
 from tests.releases import instances, runs, surface
 from tests.releases.processes import python, succeed
 from tests.releases.record_federated import record_federated
@@ -50,9 +51,12 @@ def record_run(server, folder, name, config):
     if "federated" in config:
         program, workers = ["-m", "disttrain.cli", "federated"], 0
     run = {"command": [*program, f"configs/{name}.yaml"], "workers": workers}
+    if name in runs.ON_TWO_HOSTS:
+        run |= {"workers": 4, "hosts": 2}
     made_by = elastic(run) if name == "elastic" else run
     for place, *more in (("whole",), ("stopped", f"training.stop_after={runs.STOP}")):
-        succeed(server, folder, [*made_by["command"], f"run.directory={place}/{name}", *more], made_by["workers"], hide_the_host)
+        command = [*made_by["command"], f"run.directory={place}/{name}", *more]
+        succeed(server, folder, command, made_by["workers"], hide_the_host, run.get("hosts", 1))
     shutil.copyfile(folder / "whole" / name / "model.safetensors", folder / "expected" / f"{name}.safetensors")
     shutil.rmtree(folder / "whole")
     shutil.rmtree(folder / "stopped" / name / "logs", ignore_errors=True)
@@ -113,8 +117,10 @@ def refuse_traces_of_this_machine(folder):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--name", default=disttrain.__version__, help="of the release; default: disttrain.__version__")
-    target = HERE / parser.parse_args().name
+    parser.parse_args()
+    if git("status", "--porcelain", "disttrain"):
+        parser.error("the package has uncommitted changes, and a release is a commit: commit them first")
+    target = HERE / git("rev-parse", "--short=7", "HEAD").decode().strip()
     if target.exists():
         sys.exit(f"{target} exists: a release is recorded once")
     server = multiprocessing.get_context("forkserver")

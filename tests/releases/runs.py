@@ -1,6 +1,6 @@
 """The runs that record.py stores for a release. Each stops after step 13 of 24, while the exchange of step 12 is in flight.
 
-A run tries several things at once, because each one makes `make test` longer.
+A run tries several things at once, because each one makes the tests longer.
 """
 
 STEPS, STOP = 24, 13
@@ -26,6 +26,22 @@ def federated(**settings):
     return DIGITS | {"partition": {"name": "iid"}, "federated": rounds | settings}
 
 
+ODD_SHAPES = SMOOTH | {"model": SMOOTH["model"] | {"hidden": [13, 9]}}
+"""Two workers cannot divide the rows of its hidden layers evenly."""
+BETWEEN_HOSTS = {
+    "econtrol": {"name": "econtrol"},
+    "delay": {"name": "econtrol", "delay": 1, "delay_after": 4},
+    "co2": {"name": "co2", "keeps_progress": True, "fits_link": False, "period": 4},
+    "gossip": {"name": "gossip"},
+}
+ON_TWO_HOSTS = {
+    f"{kind}_hosts_{name}": ODD_SHAPES
+    | {"strategy": strategy, "training": COMMON["training"] | {"shares": "equal", "pace": "equal"} | sharding}
+    for kind, sharding in (("whole", {}), ("sharded", {"sharding": "fsdp"}))
+    for name, strategy in BETWEEN_HOSTS.items()
+}
+"""Each host has two workers."""
+
 RUNS = {
     "text": TEXT | {"schedule": {"name": "wsd"}},
     "sharded_optimizer": ADAMW | {"optimizer": MUON | {"sharding": "float32", "split": {"hidden0.linear.weight": 2}}},
@@ -48,4 +64,5 @@ RUNS = {
     "gossip": SMOOTH | {"strategy": {"name": "gossip"}},
     "fedamd": federated(algorithm={"name": "fedamd"}) | {"model": SMOOTH["model"] | {"norm": "batch"}},
     "server_optimizer": federated(server_optimizer={"name": "adamw", "lr": 0.01}) | {"model": SMOOTH["model"]},
+    **ON_TWO_HOSTS,
 }

@@ -19,7 +19,7 @@ from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize("release", having("federated"))
-@pytest.mark.parametrize("has_its_hub", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_its_hub", [True, False])
 def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, has_its_hub, server, tmp_path, request):
     folder = shutil.copytree(HERE / release / "federated", tmp_path / "run")
     if not has_its_hub:

@@ -20,13 +20,13 @@ from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
+from tests.history import ROOT, HistoryError, extract
 from tests.releases.conftest import HERE, having
 from tests.releases.record_hub import SITE, digests
 from tests.releases.results import assert_ends_as_stored
 
 pytestmark = pytest.mark.parametrize("release", having("hub"))
 
-ROOT = HERE.parents[1]
 SECONDS = 240
 
 
@@ -94,14 +94,10 @@ def test_every_request_gets_the_answer_that_it_got(release, hub):
 @pytest.fixture
 def old_code(release, tmp_path):
     """A folder with the release's package, from the history."""
-    if not shutil.which("git"):
-        pytest.skip("git is not installed")
-    archive = subprocess.run(["git", "archive", release, "disttrain"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this checkout's history has no commit or tag {release}")
-    (tmp_path / "code").mkdir()
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path / "code", check=True)
-    return tmp_path / "code"
+    try:
+        return extract(release, tmp_path / "code")
+    except HistoryError as error:  # a shallow clone, or an archive of the source
+        pytest.skip(str(error))
 
 
 def run_together(folder, *commands):
@@ -142,7 +138,6 @@ def contributors(line):
         return [set(state.record(number).contributors) for number in range(1, state.newest.number + 1)]
 
 
-@pytest.mark.slow
 def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
     folder = copy_of(release)
     version_in(old_code, folder)
@@ -154,11 +149,9 @@ def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
     assert_ends_as_stored(folder / "run/model.safetensors", release, "elastic", "stopped/elastic/model.safetensors")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("later", ["today's", "the release's"])
 def test_its_worker_and_todays_refuse_to_share_a_run_and_name_the_cure(release, hub, old_code, tmp_path, later):
-    if release == __version__:
-        pytest.skip("this is still that release")
+    assert version_in(old_code, tmp_path) != __version__, "raise disttrain.__version__ when a release is recorded"
     line = new_line(hub.address)
     first, second = (old_code, ROOT) if later == "today's" else (ROOT, old_code)
     versions = HERE / release / "versions.json"

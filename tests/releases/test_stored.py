@@ -22,20 +22,12 @@ from tests.releases.results import assert_ends_as_stored
 pytestmark = pytest.mark.multiprocess
 
 STORED = {release: json.loads((HERE / release / "runs.json").read_text()) for release in RELEASES}
-OF_EVERY_RELEASE = ("text", "sharded_optimizer", "compressed", "co2", "streaming_diloco", "dpsgd", "federated")
-SINCE_0_2 = (*OF_EVERY_RELEASE, "own_script", "thin_link", "elastic", "uneven")
-SLOW = {"2eaf9c9": OF_EVERY_RELEASE, "a82bdc7": SINCE_0_2, "0.3.0": (*SINCE_0_2, "auto")}
-"""The quick tests resume these runs from an earlier release, and the format of this one in its other runs."""
-RUNS = [
-    pytest.param(release, name, marks=[pytest.mark.slow] if name in SLOW.get(release, ()) else [])
-    for release in RELEASES
-    for name in STORED[release]["runs"]
-]
+RUNS = [(release, name) for release in RELEASES for name in STORED[release]["runs"]]
 
 
 def resume(server, folder, run, name, *more, before=None):
     settings = [f"run.directory=stopped/{name}", "training.resume=auto", "recording.report=false", *more]
-    return python(server, folder, [*run["command"], *settings], run["workers"], before)
+    return python(server, folder, [*run["command"], *settings], run["workers"], before, run.get("hosts", 1))
 
 
 def assert_resumes(server, folder, release, name, run=None, step=None):
@@ -59,7 +51,6 @@ def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(server, copy_of
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", having("stopped/elastic"))
 def test_an_elastic_run_resumes_as_one(server, copy_of, release):
     run = elastic(STORED[release]["runs"]["elastic"])
@@ -106,7 +97,6 @@ def test_the_checkpoint_of_a_trainer_resumes(parent_of_trainers, copy_of, releas
     parent_of_trainers.submit(resume_a_trainer, copy_of(release, "trainer"), release).result()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", having("lightning_trainer"))
 def test_the_checkpoint_of_lightning_resumes(server, copy_of, release):
     pytest.importorskip("lightning")
