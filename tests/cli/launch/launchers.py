@@ -43,7 +43,7 @@ STRATEGIES = {
     "ef21": ("strategy.name=compressed", "strategy.compressor.name=block_top_k", "strategy.feedback.name=ef21"),
     "co2": ("strategy.name=co2", "strategy.period=4"),
 }
-"""A launcher needs only one. `tests/test_same_weights.py` has every strategy between processes."""
+"""A launcher needs only one. `tests/strategies/test_table.py` has every strategy between processes."""
 
 
 def write_config(folder):

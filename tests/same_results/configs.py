@@ -1,26 +1,28 @@
-"""Small runs whose weights no tidying may change: every strategy, optimizer, compressor, feedback and engine, simulated and real.
-
-The digests in ``same_weights.json`` hold for one kind of processor and one version of torch; on another, record them before you
-begin, and compare when you are done:
-
-    pytest -m slow tests/test_same_weights.py --record-weights
-
-A commit that changes a result on purpose records it anew, and says so.
-"""
-
-import json
-from pathlib import Path
+"""Trainings from a config: strategies, optimizers, compressors and federated algorithms, simulated and real."""
 
 import pytest
-import torch
+from safetensors.torch import load_file
 
-from disttrain.cli import main
-from tests.training.small_run import train, write_config
+from disttrain.federated import rounds
+from tests.same_results.digests import digest, noting_payloads, saved_states
+from tests.training.host_runs import SHARDED, in_turn, succeed
+from tests.training.simulation.commands import federate, simulate
+from tests.training.small_run import write_config
 
-RECORD = Path(__file__).with_suffix("").with_name("same_weights.json")
+pytestmark = pytest.mark.slow
+
+LAYERS = {
+    "compressed-row_column": "strategy.compressor.name=row_column optimizer.name=adamw",
+    "ef21": "optimizer.name=adamw",
+    "econtrol": "optimizer.name=cosmos optimizer.rank=4 optimizer.ns_dtype=float32",
+    "econtrol-delay": "strategy.delay=1 strategy.delay_after=4 optimizer.name=adamw",
+    "co2-default": "strategy.keeps_progress=true strategy.fits_link=false strategy.period=2 optimizer.name=adamw",
+    "gossip": "optimizer.name=adamw",
+}
+"""In all tables, the strategy is the first part of a training's name."""
 THIN = "strategy.link=100kbit strategy.step_time=50ms"
 CHANGES = "training.shares=[[3,[6,2]],[11,[3,5]]] training.pace=[[7,[2,1]],[15,[1,1]]]"
-REAL = {
+REAL = LAYERS | {
     "ddp": "optimizer.name=muon optimizer.ns_dtype=bfloat16",
     "ddp_cast": "optimizer.name=cosmos optimizer.ns_dtype=bfloat16 training.gradient_accumulation=2",
     "compressed-int8": "strategy.compressor.name=int8 strategy.feedback.name=ef14 optimizer.name=adamw",
@@ -58,8 +60,13 @@ REAL = {
     "choco": "",
     "stochastic_gradient_push": "",
 }
-"""Over two processes; the strategy is the name's first part."""
-SIMULATED = {
+ON_HOSTS = LAYERS | {"ddp": "", "ddp_cast": "", "thin_link": "strategy.period=4 strategy.fragments=2 strategy.reducer=gather"}
+HOSTS = [
+    *((name, (2, 2), kind) for kind in ("whole", "sharded") for name in ON_HOSTS),
+    *(("econtrol", (2, 2, 2), kind) for kind in ("whole", "sharded")),
+    *((name, (2, 1), "sharded") for name in ("econtrol", "thin_link")),
+]
+SIMULATED = LAYERS | {
     "ddp": "model.name=gpt partition.name=source",
     "co2": "strategy.period=4 partition.name=iid",
     "dpsgd": "strategy.topology.name=random_matching strategy.communication.name=triggered",
@@ -71,7 +78,7 @@ SIMULATED = {
 PAPERS_FEDAMD = ("variant=paper", "large_batch=all", "step_norm=null", "probability=0.5")
 FEDERATED = {
     "fedavg": "", "fedyogi": "", "feddyn": "", "scafcom": "",
-    "fedamd": " ".join(f"federated.algorithm.{each}" for each in PAPERS_FEDAMD),
+    "fedamd": "", "fedamd-paper": " ".join(f"federated.algorithm.{each}" for each in PAPERS_FEDAMD),
     "mifa": "federated.participation.name=cyclic", "rerce": "", "fedpage": "", "scallion": "federated.ordering.name=curriculum",
 }  # fmt: skip
 DIGITS = """
@@ -81,55 +88,63 @@ partition: {name: shards}
 objective: {name: classification}
 federated: {clients: 20, cohort: 6, rounds: 12, local_steps: 3, batch_size: 4, block_size: 4}
 """
-CPU = next((line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")), "")
-MACHINE = f"{CPU.partition(': ')[2]}, {torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}"
 
 
-def command(name, config, directory, *options):
-    with pytest.raises(SystemExit) as ended:
-        main([name, str(config), f"run.directory={directory}", "launch.threads=1", *options])
-    assert ended.value.code == 0
-    return json.loads((directory / "summary.json").read_text())["weights_sha256"]
+def settings_of(name, table):
+    return [f"strategy.name={name.partition('-')[0]}", *table[name].split()]
 
 
-@pytest.fixture
-def same(request):
-    """Compares a digest with the record, or writes it there."""
-
-    def check(key, digest):
-        record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
-        if request.config.getoption("--record-weights"):
-            record.setdefault(MACHINE, {})[key] = digest
-            RECORD.write_text(json.dumps(record, indent=1, sort_keys=True) + "\n")
-        elif key not in record.get(MACHINE, {}):
-            pytest.skip(f"{key} is not recorded for {MACHINE}: see the top of this file")
-        else:
-            assert digest == record[MACHINE][key]
-
-    return check
+def results_in(run):
+    return {"weights": load_file(run / "model.safetensors"), "states": saved_states(run)}
 
 
-@pytest.mark.slow
+def train(config, folder, settings, hosts=None):
+    """Returns the payloads of this process. Work is divided as the settings say, and never by measured speeds."""
+    given = {each.partition("=")[0] for each in settings}
+    equal = [f"{key}=equal" for key in ("training.shares", "training.pace") if key not in given]
+    with noting_payloads() as sent:
+        succeed([in_turn(config, folder, [("run", *settings, *equal)], hosts)])
+    return sent
+
+
 @pytest.mark.parametrize("name", REAL)
-def test_processes(launched, tmp_path, same, name):
-    options = [f"strategy.name={name.split('-')[0]}", *REAL[name].split()]
-    _, summary = launched(2, train, write_config(tmp_path), tmp_path / "run", *options)[0]
-    same(f"2 processes, {name}", summary["weights_sha256"])
+def test_processes(launched, tmp_path, record, name):
+    sent = launched(2, train, write_config(tmp_path), tmp_path, settings_of(name, REAL))
+    assert all(sent) or name == "local"
+    record(f"2 processes, {name}", payloads=sent, **results_in(tmp_path / "run"))
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize(("name", "hosts", "kind"), HOSTS, ids=str)
+def test_hosts(launched, tmp_path, record, name, hosts, kind):
+    settings = [*settings_of(name, ON_HOSTS), "training.steps=12", "training.batch_size=12"]
+    if kind == "sharded":
+        settings.append(SHARDED)
+    sent = launched(sum(hosts), train, write_config(tmp_path), tmp_path, settings, hosts)
+    assert any(sent) or (name, kind) == ("ddp", "sharded")  # there, FSDP sends everything
+    record(f"{kind} hosts of {hosts} processes, {name}", payloads=sent, **results_in(tmp_path / "run"))
+
+
 @pytest.mark.parametrize("name", SIMULATED)
-def test_simulated_workers(tmp_path, same, name):
-    options = [f"strategy.name={name.split('-')[0]}", "training.batch_size=10", *SIMULATED[name].split()]
-    digest = command("simulate", write_config(tmp_path), tmp_path / "run", "--workers", "5", "--gradients", "loop", *options)
-    same(f"5 simulated, {name}", digest)
+def test_simulated_workers(tmp_path, record, name):
+    options = ["--workers", "5", "--gradients", "loop", "training.batch_size=10", *settings_of(name, SIMULATED)]
+    with noting_payloads() as sent:
+        assert simulate(write_config(tmp_path), tmp_path / "run", *options) == 0
+    record(f"5 simulated, {name}", payloads=sent, weights=load_file(tmp_path / "run/model.safetensors"))  # it saves no state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FEDERATED)
-def test_clients(tmp_path, same, name):
+def test_clients(tmp_path, monkeypatch, record, name):
+    sent = []
+    reduce = rounds.reduce
+
+    def noting(block, reply, *rest):
+        sent.append(digest([block.message, {kind: part.values for kind, part in reply.items()}]))
+        return reduce(block, reply, *rest)
+
+    monkeypatch.setattr(rounds, "reduce", noting)
     config = tmp_path / "digits.yaml"
     config.write_text(DIGITS)
     engine = "serial" if name == "scafcom" else "batched"  # auto would decide by time, and that shows in the last bits
-    options = [f"federated.algorithm.name={name}", f"federated.engine={engine}", *FEDERATED[name].split()]
-    same(f"clients, {name}", command("federated", config, tmp_path / "run", *options))
+    options = [f"federated.algorithm.name={name.partition('-')[0]}", f"federated.engine={engine}", *FEDERATED[name].split()]
+    assert federate(config, tmp_path / "run", *options) == 0
+    record(f"clients, {name}", payloads=sent, **results_in(tmp_path / "run"))
