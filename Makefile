@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-slow test-newest test-oldest lint docs reference bench clean
+.PHONY: quickstart test test-medium test-slow test-newest test-oldest same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -14,10 +14,14 @@ quickstart: .venv/ready
 
 # Most tests wait for processes: three files at a time keep two cores busy. They keep the order of tests/durations.py.
 IN_PARALLEL := --numprocesses 3 --dist loadfile --no-loadscope-reorder
+# tests/tiers.py says which test is in which tier.
 test: .venv/ready-dev
-	$(BIN)/pytest $(IN_PARALLEL)
+	$(BIN)/pytest -m quick $(IN_PARALLEL)
 
-# The quick tests with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
+test-medium: .venv/ready-dev
+	$(BIN)/pytest -m medium $(IN_PARALLEL) tests/$(AREA)
+
+# Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
 test-newest:
 	test -x .venv-newest/bin/python || $(PYTHON) -m venv .venv-newest
 	.venv-newest/bin/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
@@ -34,6 +38,11 @@ test-oldest:
 test-slow: .venv/ready-dev
 	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL) tests/$(AREA); \
 	status=$$?; $(BIN)/pytest -m timed tests/$(AREA) || test $$? = 5 && exit $$status
+
+# Small trainings must end bitwise as they do at the commit BASE.
+BASE ?= HEAD
+same-results: .venv/ready-dev
+	$(BIN)/python -m tests.same_results $(BASE)
 
 lint: .venv/ready-dev
 	$(BIN)/ruff check .

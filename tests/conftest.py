@@ -6,15 +6,13 @@ import shutil
 import signal
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
-from hypothesis import HealthCheck, is_hypothesis_test, settings
+from hypothesis import HealthCheck, settings
 
 from disttrain.worlds.process.start import avoid_broken_amx, keep_freed_memory, round_alike_at_any_address
 
-FEWEST_EXAMPLES = 10
 SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml
 
 settings.register_profile("disttrain", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
@@ -30,7 +28,7 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
     if signal.getsignal(number) is signal.SIG_IGN:  # as in a shell's background job, whose children would ignore Ctrl-C too
         signal.signal(number, handler)
 
-pytest_plugins = ["tests.durations", "tests.kit", "tests.parity", "tests.elastic"]
+pytest_plugins = ["tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic"]
 
 
 @pytest.fixture
@@ -63,25 +61,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     gc.freeze()
-    if not config.getoption("--all-examples"):
-        for test in {item.function for item in items if is_hypothesis_test(item.function)}:
-            draw_fewer_examples(test)
     for item in items:
         if {"workers", "launched", "elastic"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.multiprocess)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
-
-
-def draw_fewer_examples(test: Any) -> None:
-    """Lets a property draw a quarter of its examples, and at least ``FEWEST_EXAMPLES``. Explicit examples all stay."""
-    own = test._hypothesis_internal_use_settings  # a profile would not reach a test that has settings of its own
-    fewer = min(own.max_examples, max(FEWEST_EXAMPLES, own.max_examples // 4))
-    test._hypothesis_internal_use_settings = settings(own, max_examples=fewer)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--all-examples", action="store_true", help="let hypothesis draw all examples, not a quarter of them")
-    parser.addoption("--record-weights", action="store_true", help="record digests of weights anew, for test_same_weights.py")

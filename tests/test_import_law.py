@@ -109,3 +109,9 @@ def test_every_folder_of_tests_is_a_package():
     """Otherwise two files of one name pass one by one, and cannot be collected together."""
     folders = {path.parent for path in Path(__file__).parent.rglob("test_*.py")}
     assert not [folder for folder in folders if not (folder / "__init__.py").is_file()]
+
+
+def test_nothing_imports_from_a_file_of_tests():
+    """Helpers that several files share live in a module of their own."""
+    for path in Path(__file__).parent.rglob("*.py"):
+        assert not [name for name in imports(path) if name.startswith("tests.") and ".test_" in name], path

@@ -131,6 +131,15 @@ def test_another_sitecustomize_still_runs_and_nothing_heavy_is_imported(capfd, m
     assert ended(capfd, sys.executable, "-c", program)[1] == "mine\nset()\n"
 
 
+def test_a_lone_script_trains_with_the_strategy(capfd, monkeypatch):
+    for name, value in OFFLINE.items():
+        monkeypatch.setenv(name, value)
+    code, _, errors = ended(capfd, "strategy.name=gossip", "train.py", "out")
+    assert code == 0, errors
+    summary = summary_in("out")
+    assert (summary["strategy"], summary["steps"]) == ("gossip", 8)
+
+
 def test_two_workers_under_torchrun_train_with_the_strategy_and_the_optimizer():
     layers = ["strategy.name=econtrol", "optimizer.name=cosmos"]
     code, output, errors = finished([*ATTACH, *layers, *TORCHRUN, "train.py", "out"], environment=OFFLINE)

@@ -90,7 +90,7 @@ def results_of(size):
 
 
 def slow_after(number, cases):
-    """The parameters of a test, of which only the first ``number`` run with the quick tests."""
+    """The parameters of a test, of which only the first ``number`` are not slow."""
     rows = [case if isinstance(case, tuple) else (case,) for case in cases]
     return [pytest.param(*row, marks=[pytest.mark.slow] * (place >= number)) for place, row in enumerate(rows)]
 

@@ -7,12 +7,16 @@ from tests.manual.belongings import EARLIER_COMMANDS, lay_out
 from tests.manual.blocks import BLOCKS
 from tests.manual.terminal import Terminal
 
-pytestmark = [pytest.mark.slow, pytest.mark.multiprocess]
+pytestmark = pytest.mark.multiprocess
+PAGES = sorted({block.page for block in BLOCKS if way_to_run(block)})
 
 
-@pytest.mark.parametrize("page", sorted({block.page for block in BLOCKS if way_to_run(block)}))
+@pytest.mark.parametrize(
+    "page", ["README.md", *(pytest.param(page, marks=pytest.mark.slow) for page in PAGES if page != "README.md")]
+)
 def test_a_reader_can_follow(page, server, tmp_path, monkeypatch):
     blocks = [block for block in BLOCKS if block.page == page and way_to_run(block)]
+    assert blocks
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
     lay_out(page, "".join(block.text for block in blocks))

@@ -26,7 +26,6 @@ def baselines(tmp_path_factory):
     return [outcome(tmp_path_factory.mktemp("ddp") / "run", workers, "ddp") for workers in (1, 2)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "least"), [("ef21", 0.7), ("econtrol", 0.7), ("co2", 0.25), ("gossip", 0.25)])
 def test_a_layer_keeps_its_share_of_ddps_gain(tmp_path, baselines, name, least):
     """With one seed, a share is good to about 0.2."""
@@ -36,7 +35,6 @@ def test_a_layer_keeps_its_share_of_ddps_gain(tmp_path, baselines, name, least):
     assert sent < all_bytes / 7
 
 
-@pytest.mark.slow
 def test_cosmos_beats_one_worker(tmp_path, baselines):
     assert outcome(tmp_path / "run", 2, "ddp", "{name: cosmos}")[0] < baselines[0][0]
 

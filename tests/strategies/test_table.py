@@ -30,7 +30,9 @@ from tests.training.small_run import write_config
 STEPS = 18
 _HEAD, _, *_ROWS = (line.replace("`", "").strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line[:1] == "|")
 TABLE = {name: dict(zip(_HEAD[1:], cells, strict=True)) for name, *cells in _ROWS}
-QUICK = {("compressed", "--elastic"), ("compressed", "sharded"), ("dpsgd", "sharded"), ("one_byte", "sharded")}
+LAYERS = ("ddp", "ef21", "econtrol", "co2", "gossip")
+"""CI runs these rows whole. COSMOS trains under ddp, and FedAMD has no row."""
+OTHERS_IN_CI = {("compressed", "--elastic"), ("compressed", "sharded"), ("dpsgd", "sharded"), ("one_byte", "sharded")}
 AUTO = {"link": "100mbit", "step_time": "30s", "waits": True, "adapts": False}
 WITHOUT_A_CLOCK = {"auto": AUTO, "co2": {"keeps_progress": True, "fits_link": False}}
 TESTED = []
@@ -38,7 +40,7 @@ TESTED = []
 
 def cells(column):
     TESTED.append(column)
-    marks = {name: () if (name, column) in QUICK else pytest.mark.slow for name in TABLE}
+    marks = {name: () if name in LAYERS or (name, column) in OTHERS_IN_CI else pytest.mark.slow for name in TABLE}
     return pytest.mark.parametrize(
         ("name", "works"), [pytest.param(name, row[column] == "yes", marks=marks[name], id=name) for name, row in TABLE.items()]
     )

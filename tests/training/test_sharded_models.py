@@ -47,6 +47,7 @@ def assert_same_losses(folder):
         assert records(folder / "sharded", key) == pytest.approx(losses, rel=1e-3)
 
 
+@pytest.mark.timed  # its large model needs both cores
 def test_dpo_with_lora_on_a_sharded_base_of_the_hub_gives_the_same_adapter(launched, tmp_path):
     """Downloads SmolLM2. The second matrices begin as zeros, so they consist of what was learned."""
     config = pretrained.write_config(tmp_path, {"path": SMOL, "lora": {"rank": 4}}, preference=True)

@@ -56,6 +56,7 @@ def test_a_federated_site_says_so(study):
 
 
 @pytest.mark.slow
+@pytest.mark.timed  # its large model needs both cores
 def test_a_federated_owner_says_so(study):
     owner = study.own("model.width=2048", "model.layers=3", "federated.clients=2", "federated.cohort=2", faults=[limit_memory])
     study.join("east")

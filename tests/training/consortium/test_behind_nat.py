@@ -98,6 +98,7 @@ def test_one_run_through_an_outage_of_six_minutes_and_restarts_of_owner_and_hub(
 
 
 @pytest.mark.usefixtures("downloads")
+@pytest.mark.timed  # its large model needs both cores
 def test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them(internet, tmp_path):
     """The wheel has the committed code. Downloads SmolLM2, which the hosts then find in this machine's cache."""
     pip, installed = [sys.executable, "-m", "pip", "--quiet"], tmp_path / "installed"
