@@ -28,6 +28,9 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
     if signal.getsignal(number) is signal.SIG_IGN:  # as in a shell's background job, whose children would ignore Ctrl-C too
         signal.signal(number, handler)
 
+pytest.register_assert_rewrite(  # so that the assertions of helpers show their values too
+    "tests.failed_workers", *(f"tests.{path.parent.name}" for path in Path(__file__).parent.glob("*/__init__.py"))
+)
 pytest_plugins = ["tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic"]
 
 

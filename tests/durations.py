@@ -21,6 +21,12 @@ def pytest_addoption(parser):
     parser.addoption("--store-durations", action="store_true", help=f"write the seconds of the tests that ran into {FILE.name}")
 
 
+def pytest_configure(config):
+    selects_cases = config.getoption("keyword") or config.getoption("lf", False) or any("::" in each for each in config.args)
+    if config.getoption("--store-durations") and selects_cases:
+        raise pytest.UsageError("--store-durations would store too little for a part of a file: name whole files")
+
+
 def file_of(nodeid):
     return nodeid.partition("::")[0]
 
@@ -71,6 +77,9 @@ def pytest_runtest_logreport(report):
 
 def pytest_sessionfinish(session):
     if not session.config.getoption("--store-durations") or hasattr(session.config, "workerinput"):
+        return
+    if session.shouldfail or session.shouldstop or session.exitstatus == pytest.ExitCode.INTERRUPTED:
+        session.config.get_terminal_writer().line("\nNo durations were stored, because the run has ended early.")
         return
     updated = {}
     for table, new in measured.items():

@@ -1,5 +1,8 @@
 from types import SimpleNamespace
 
+import pytest
+
+from tests import durations
 from tests.durations import STORED, exists, file_of, longest_first
 
 
@@ -15,3 +18,10 @@ def test_stored_files_exist():
     files = {file_of(name) for table in STORED.values() for name in table}
     assert files
     assert not [file for file in files if not exists(file)], "any run with --store-durations drops them"
+
+
+@pytest.mark.parametrize(("argument", "keyword"), [("a.py::one", ""), ("a.py", "one")])
+def test_the_durations_of_a_part_of_a_file_are_not_stored(argument, keyword):
+    options = {"--store-durations": True, "keyword": keyword}
+    with pytest.raises(pytest.UsageError, match="name whole files"):
+        durations.pytest_configure(SimpleNamespace(args=[argument], getoption=options.get))

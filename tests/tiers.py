@@ -66,7 +66,7 @@ def draw_fewer_examples(test):
 
 def pytest_terminal_summary(terminalreporter, config):
     """Names the new tests that are not cheap, so that they do not stay in the quick tier unnoticed."""
-    if config.getoption("--store-durations"):
+    if config.getoption("--store-durations") or config.getoption("--all-examples"):
         return
     costly = [name for name, seconds in measured["tests"].items() if seconds > CHEAP_SECONDS and name not in STORED["tests"]]
     if costly:

@@ -227,6 +227,22 @@ def test_under_every_rule_the_means_add_up_to_the_gradients(feedback, settings):
     assert (mean - g.mean(0)).norm() < (0.5 if feedback.name == "none" else 0.06) * g.mean(0).norm()
 
 
+@pytest.mark.parametrize("feedback", [EF14(decay=0.9), EF21(), EControl()], ids=lambda each: each.name)
+def test_a_rule_declares_the_recurrence_that_its_plain_steps_follow(feedback):
+    def states():
+        strategy = begun(feedback, 2, [(64, 64)], reducer="gather")
+        for step in range(2):
+            mean_of(strategy, gaussian(2, strategy.layout.d, seed=step).float())
+        return strategy.local
+
+    fused = states()
+    with patch.object(type(feedback), "recurrence", None):
+        plain = states()
+    assert plain
+    for kind, expected in plain.items():
+        assert (fused[kind] - expected).abs().median() < 1e-5  # a last bit may move a few entries to another level
+
+
 def test_a_coordinator_averages_payloads_by_their_shapes():
     compressor, shapes = RowColumn(), [(64, 40), (50,)]
     x = [gaussian(3, math.prod(shape), seed=number).float() for number, shape in enumerate(shapes)]

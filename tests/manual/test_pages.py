@@ -2,12 +2,13 @@
 
 import pytest
 
+from tests.conftest import SLOW_TEST_SECONDS
 from tests.manual.accounts import way_to_run
 from tests.manual.belongings import EARLIER_COMMANDS, lay_out
 from tests.manual.blocks import BLOCKS
 from tests.manual.terminal import Terminal
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(SLOW_TEST_SECONDS)]  # a page has many commands
 PAGES = sorted({block.page for block in BLOCKS if way_to_run(block)})
 
 

@@ -20,14 +20,15 @@ from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
-from tests.history import ROOT, HistoryError, extract
+from tests.history import ROOT, HistoryError, extract, git
 from tests.releases.conftest import HERE, having
 from tests.releases.record_hub import SITE, digests
 from tests.releases.results import assert_ends_as_stored
 
 pytestmark = pytest.mark.parametrize("release", having("hub"))
 
-SECONDS = 240
+FIRST_RELEASE = "93ea49e"
+SECONDS = 200
 
 
 def recorded(release):
@@ -95,9 +96,10 @@ def test_every_request_gets_the_answer_that_it_got(release, hub):
 def old_code(release, tmp_path):
     """A folder with the release's package, from the history."""
     try:
-        return extract(release, tmp_path / "code")
-    except HistoryError as error:  # a shallow clone, or an archive of the source
-        pytest.skip(str(error))
+        git("cat-file", "-e", FIRST_RELEASE)
+    except HistoryError:
+        pytest.skip("this needs git and the whole history: in a shallow clone, run `git fetch --unshallow`")
+    return extract(release, tmp_path / "code")
 
 
 def run_together(folder, *commands):

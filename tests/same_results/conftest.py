@@ -11,6 +11,16 @@ def pytest_addoption(parser):
     parser.addoption("--digests", type=Path, help="the file to which the trainings append their results")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Fails a training that skips, because it would drop out of the comparison unnoticed."""
+    report = yield
+    if report.skipped and "record" in item.fixturenames:
+        report.outcome = "failed"
+        report.longrepr = f"a training must not skip: {report.longrepr}"
+    return report
+
+
 @pytest.fixture
 def record(request):
     """``record(training, weights=…, states=…)`` hands a training's results to the comparison."""

@@ -11,14 +11,15 @@ from disttrain.worlds.world import Lane
 
 MEASURED = ("report.", "measures", "link")
 """The beginnings of the names of states that hold times."""
-STATES = ("model", "optimizer", "buffers", "dealt_out", "server")
-"""The entries of a checkpoint's files that are compared, beside the strategy's."""
+STATES = ("model", "optimizer", "buffers", "dealt_out", "counts", "server")
+"""The entries of a checkpoint's files that are compared, beside those of strategy and driver."""
 
 
 def digest(value):
     """Hashes nested tensors and plain values."""
     if isinstance(value, torch.Tensor):
-        value = value.detach().flatten().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes()
+        flat = value.detach().flatten().clone(memory_format=torch.contiguous_format)
+        value = (value.dtype, value.shape, flat.view(torch.uint8).numpy().tobytes())
     elif isinstance(value, dict):
         value = sorted(digest(item) for item in value.items())
     elif isinstance(value, list | tuple):
@@ -38,6 +39,7 @@ def saved_states(run):
         # The states of federated clients are tensors at the top level.
         kept = {name: each for name, each in saved.items() if name in STATES or isinstance(each, torch.Tensor)}
         kept["strategy"] = without_times(saved.get("strategy", {}))
+        kept["driver"] = saved.get("driver", {}) | {"pace": None}  # it has the measured speeds
         states[str(path.relative_to(run))] = kept
     return states
 
