@@ -18,6 +18,7 @@
 #define COLUMN_BIAS ((127 - 26) * 8)
 #define LEAST_ERROR 1e-30f /* an error that fades would become denormal, and very slow */
 #define PADDING 32
+#define SHORTEST_ROW 32 /* as in geometry.py */
 #define EACH(j, n) _Pragma("omp simd") for (int64_t j = 0; j < (n); j++)
 
 typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
@@ -222,38 +223,45 @@ int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, 
 /* --- decoding ----------------------------------------------------------------------------------------------------------------- */
 
 typedef struct { float *out; const uint8_t *payloads; } Sum;
+typedef struct { int64_t count, stride; const float *weights; } Senders;
 
-static void add_band(float *out, int64_t start, int64_t d, const Geometry *of, const uint8_t *payloads, int64_t offset,
-                     int64_t stride, const float *weights, int64_t senders, int64_t clears, float *all_columns, uint8_t *integers) {
-    const int64_t height = of->height, eighth = (of->columns + 7) / 8;
-    for (int64_t sender = 0; sender < senders; sender++)
-        read_columns(all_columns + sender * of->columns, payloads + sender * stride + offset + 2 * height, of->columns);
-    for (int64_t row = 0; row < height && start < d; row++, start += of->columns) {
-        if (clears) memset(out + start, 0, length_at(start, d, of) * sizeof(float));
-        for (int64_t sender = 0; sender < senders; sender++) {
-            const uint8_t *payload = payloads + sender * stride, *bytes = payload + offset;
+static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of, const Senders *senders, int64_t clears, float *scratch) {
+    const int64_t height = of->height, eighth = (of->columns + 7) / 8, offset = 1 + band * band_bytes(of);
+    uint8_t *integers = (uint8_t *)scratch;
+    float *all_columns = scratch + padded(of);
+    for (int64_t sender = 0; sender < senders->count; sender++)
+        read_columns(all_columns + sender * of->columns, sum->payloads + sender * senders->stride + offset + 2 * height, of->columns);
+    for (int64_t row = 0, start = band * height * of->columns; row < height && start < d; row++, start += of->columns) {
+        const int64_t length = length_at(start, d, of);
+        float *sums = sum->out + start;
+        if (clears) memset(sums, 0, length * sizeof(float));
+        for (int64_t sender = 0; sender < senders->count; sender++) {
+            const uint8_t *payload = sum->payloads + sender * senders->stride, *bytes = payload + offset;
             const Word word = {.bits = (uint32_t)bytes[height + row] << 24 | bytes[row] << 16};
-            const float scale = payload[0] ? word.value : NAN, weight = weights[sender];
+            const float scale = payload[0] ? word.value : NAN, weight = senders->weights[sender];
             if (scale == 0) continue;
             const float centre = centre_of(of->bits, bytes[row] & 1), *columns = all_columns + sender * of->columns;
             const uint8_t *packed = bytes + 2 * height + of->columns + row * row_bytes(of);
-            float *sums = out + start;
             FOR_FIELDS(of->bits, unpack_field, integers, packed, eighth);
-            EACH(j, length_at(start, d, of)) sums[j] += (integers[j] - centre) * columns[j] * scale * weight;
+            EACH(j, length) sums[j] += (integers[j] - centre) * columns[j] * scale * weight;
         }
     }
 }
 
 /* Adds to each of `count` vectors its senders' weighted payloads, which are `stride` bytes apart. With `clears`, it overwrites
  * the vectors. Returns 0 if memory is short. */
-int add_decoded(const Sum *sums, int64_t count, int64_t d, const Geometry *of, int64_t stride, const float *weights, int64_t senders,
-                int64_t clears) {
-    float *memory = malloc((senders + 1) * padded(of) * sizeof(float));
-    if (!memory) return 0;
+__attribute__((flatten)) int add_decoded(const Sum *sums, int64_t count, int64_t d, const Geometry *of, int64_t stride,
+                                         const float *weights, int64_t num_senders, int64_t clears) {
+    const Senders senders = {num_senders, stride, weights};
+    float *scratch = malloc((num_senders + 1) * padded(of) * sizeof(float));
+    if (!scratch) return 0;
+    /* LoRA's rows are too short for the vector instructions of a loop of unknown length. In this call, the compiler sees it. */
+    const Geometry of_short_rows = {of->bits, of->bands, of->height, SHORTEST_ROW};
     for (int64_t number = 0; number < count; number++)
-        for (int64_t band = 0; band < of->bands; band++)
-            add_band(sums[number].out, band * of->height * of->columns, d, of, sums[number].payloads, 1 + band * band_bytes(of),
-                     stride, weights, senders, clears, memory + padded(of), (uint8_t *)memory);
-    free(memory);
+        for (int64_t band = 0; band < of->bands; band++) {
+            if (of->columns == SHORTEST_ROW) add_band(sums + number, band, d, &of_short_rows, &senders, clears, scratch);
+            else add_band(sums + number, band, d, of, &senders, clears, scratch);
+        }
+    free(scratch);
     return 1;
 }

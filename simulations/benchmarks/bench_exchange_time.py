@@ -1,0 +1,138 @@
+"""What a step with gradients in few bits costs a processor, beside torch's DDP and its bf16 hook. About three minutes.
+
+    python -m simulations.benchmarks.bench_exchange_time [--models whole lora] [--turns 9]
+
+Two real processes train a model on one token, so that it computes next to nothing, with SGD. The methods take turns. A figure is
+the median of the steps' processor times, of all threads and both processes, so waiting does not count.
+"""
+
+import argparse
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.multiprocessing as mp
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+import disttrain
+from disttrain.core.log import logger
+from simulations.shared.tables import markdown
+
+WORKERS, WARM_UP_STEPS = 2, 3
+DDP, BF16 = "torch's DDP", "its bf16 hook"
+OURS: dict[str, dict[str, Any]] = {
+    "`quantized`": {"strategy": "quantized"},
+    "with `bits=2`": {"strategy": "quantized", "bits": 2},
+    "`econtrol`": {"strategy": "econtrol"},
+}
+
+
+def projections(width: int, keys: int, hidden: int) -> list[tuple[int, int]]:
+    """Returns the shapes of the seven matrices in a Llama's layer."""
+    return [(width, width), (keys, width), (keys, width), (width, width), (hidden, width), (hidden, width), (width, hidden)]
+
+
+def adapters(shapes: list[tuple[int, int]], rank: int) -> list[tuple[int, int]]:
+    return [shape for rows, columns in shapes for shape in ((rank, columns), (rows, rank))]
+
+
+MODELS: dict[str, list[Any]] = {
+    "whole": [(32_000, 768), *12 * [*projections(768, 256, 2_048), (768,), (768,)], (768,)],
+    "lora": 32 * adapters(projections(4_096, 1_024, 14_336), rank=8),
+}
+"""The parameters' shapes: a Llama of 100 M, and LoRA's 448 matrices for Llama-8B."""
+
+
+class Unconnected(nn.Module):
+    """Applies each parameter to a token of its own."""
+
+    def __init__(self, shapes: list[tuple[int, ...]]) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(torch.randn(shape) / shape[-1] ** 0.5 for shape in shapes)
+
+    def forward(self, token: Tensor) -> Tensor:
+        return torch.cat([(weight @ token[: weight.shape[-1]]).flatten() for weight in self.weights]).square().mean()
+
+
+def in_bf16(state: None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """Torch's hook under another name: DDP takes its own only under nccl, although gloo sums bfloat16 too."""
+    return bf16_compress_hook(state, bucket)
+
+
+def step_of(method: str, shapes: list[tuple[int, ...]]) -> Callable[[], None]:
+    torch.manual_seed(0)
+    model = DistributedDataParallel(Unconnected(shapes), gradient_as_bucket_view=True, init_sync=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    if method == BF16:
+        model.register_comm_hook(None, in_bf16)
+    elif method in OURS:
+        disttrain.attach(model, optimizer, **OURS[method])
+    longest = max(shape[-1] for shape in shapes)
+
+    def step() -> None:
+        model(torch.randn(longest)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return step
+
+
+def seconds_of(step: Callable[[], None]) -> float:
+    """Returns the mean of the workers' processor times."""
+    dist.barrier()
+    start = time.process_time()
+    step()
+    dist.barrier()
+    seconds = torch.tensor(time.process_time() - start)
+    dist.all_reduce(seconds)
+    return float(seconds) / WORKERS
+
+
+def row_of(name: str, turns: int) -> list[str]:
+    shapes = MODELS[name]
+    steps = {method: step_of(method, shapes) for method in (DDP, BF16, *OURS)}
+    torch.manual_seed(1 + dist.get_rank())
+    timed = [{method: seconds_of(step) for method, step in steps.items()} for _ in range(WARM_UP_STEPS + turns)]
+    del timed[:WARM_UP_STEPS]
+    parameters = sum(torch.Size(shape).numel() for shape in shapes)
+    row = [f"{name}, {parameters / 1e6:.0f} M in {len(shapes)} tensors"]
+    for method in steps:
+        nanoseconds = 1e9 * median(turn[method] for turn in timed) / parameters
+        ratio = median(turn[method] / turn[BF16] for turn in timed)
+        row.append(f"{nanoseconds:.1f} ns ({ratio:.2f})")
+    return row
+
+
+def work(rank: int, folder: str, options: argparse.Namespace) -> None:
+    torch.set_num_threads(1)
+    logger.setLevel(logging.WARNING)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/meet", rank=rank, world_size=WORKERS)
+    rows = [row_of(name, options.turns) for name in options.models]
+    if rank == 0:
+        print("The time for each parameter, and its ratio to that of the bf16 hook:\n")
+        print(markdown(["model", DDP, BF16, *OURS], rows))
+    dist.barrier()
+    sys.stdout.flush()
+    os._exit(0)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--turns", type=int, default=9)
+    options = parser.parse_args()
+    with TemporaryDirectory() as folder:
+        mp.spawn(work, (folder, options), nprocs=WORKERS)
+
+
+if __name__ == "__main__":
+    main()
