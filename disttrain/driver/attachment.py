@@ -293,7 +293,7 @@ class Attachment(Stepping):
             self.strategy.restore_backlog(saved.get("backlog"))
         self.status.forget()
         self.balancer.restore(saved.get("pace"))
-        self._expect_trial_steps()
+        self._follow_the_choice()
         if self._trials is not None and saved.get("trials_in_children"):
             self._trials.watch_children()
         self.update_ddp_sync()

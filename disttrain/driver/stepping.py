@@ -231,10 +231,10 @@ class Stepping:
             optimizer.register_hooks(self._ends)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
-        self._expect_trial_steps()
+        self._follow_the_choice()
 
-    def _expect_trial_steps(self) -> None:
-        """Hooks into the module once means come a step late. ``auto`` may choose that during the run."""
+    def _follow_the_choice(self) -> None:
+        """Hooks into the module once means come a step late. ``auto`` may choose that after any step."""
         if self._trials is None and delays_gradients(self.strategy):
             self._trials = self._new_trial_steps()
             if self.strategy.gradients is not None and self.strategy.gradients.runs_at_once:
@@ -503,7 +503,7 @@ class Stepping:
         if self._is_in_join():  # a worker that has ended stands in for DDP's exchanges only
             self.balancer.measures = False
         self.status.after_optimizer_step(self.counts.steps)
-        self._expect_trial_steps()
+        self._follow_the_choice()
         self.update_ddp_sync()
 
     def _open_step(self) -> bool:

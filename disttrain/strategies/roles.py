@@ -13,10 +13,10 @@ from torch import Tensor
 from disttrain.compression.compact_error import COMPACT_ERROR
 from disttrain.compression.feedback_states import is_expendable
 from disttrain.core.log import logger
-from disttrain.core.parameters import Unit, copy_each_
+from disttrain.core.parameters import Layout, Unit, copy_each_
 from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.world import InFlight, Lane
+from disttrain.worlds.world import InFlight, Lane, World
 
 
 class Cadence(NamedTuple):
@@ -238,6 +238,25 @@ def reduce_in_place(strategy: Strategy, units: Sequence[Unit], gradients: Sequen
 def overwrite(gradients: Sequence[Tensor], means: Sequence[Tensor]) -> None:
     pairs = [(each, mean) for each, mean in zip(gradients, means, strict=True) if mean is not each]
     copy_each_([each for each, _ in pairs], [mean.expand_as(each) for each, mean in pairs])
+
+
+class Shards(NamedTuple):
+    """The arguments with which a strategy begins on a process's own shards, among its peers in the other hosts."""
+
+    x: Tensor
+    layout: Layout
+    world: World
+
+
+class DelegatesGradients:
+    """Makes rounds itself, and leaves gradients to another strategy, which it may replace after any step."""
+
+    PREFIX = "gradients."
+    """Begins the names of the other strategy's states among this one's."""
+    shards: Shards | None = None
+    """Among equal sharded hosts, the driver sets it before ``begin``, and hands gradients to :attr:`delegate` directly."""
+    delegate: Strategy | None = None
+    """The other strategy. With whole models it is None while torch's own all-reduce averages."""
 
 
 class LateGradients(NamedTuple):

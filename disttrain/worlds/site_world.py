@@ -16,6 +16,7 @@ Each process sends its own part to its *peers*, the processes at its place in th
 All processes of a worker must make the same calls, and start the same jobs, in the same order.
 """
 
+import copy
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from functools import partial, wraps
@@ -79,6 +80,12 @@ class SiteWorld(WorldWrapper):
         A fragment is a group of parameters that is exchanged in one message. ``kept[rank][i]`` is a rank's part of ``whole[i]``.
         """
         self.part, self.whole, self.kept = part, whole, kept
+
+    def with_part(self, part: ModelPart) -> "SiteWorld":
+        """Returns the same world for a second strategy, which has another ``part`` of the model."""
+        world = copy.copy(self)
+        world.part = part
+        return world
 
     @property
     def side(self) -> World:

@@ -4,7 +4,7 @@ All of them see the same samples and begin with the same parameters. An optimize
 all together, and Muon does.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +14,10 @@ from disttrain.core.random import seed_model
 from disttrain.optim import OptimizerConfig
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import delays_gradients
 from disttrain.tasks.data import make_order
 from disttrain.training.config import RunConfig
-from disttrain.training.simulation.engine import Engine
+from disttrain.training.simulation.engine import Engine, RowOptimizer
 from disttrain.training.simulation.gradients import Method, WorkerGradients, stacked_batches
 from disttrain.training.simulation.replicas import Replicas, measure
 from disttrain.worlds import StackedWorld, World
@@ -98,6 +99,14 @@ class SideBySide:
         return [strategy.finish().clone() for strategy in self.running]
 
 
+class OptimizerOfEqualRows(RowOptimizer):
+    """Steps the first worker, and gives the others its weights. They would compute the same."""
+
+    def step(self, gradients: Tensor, moves: Tensor, skipping: Collection[int] = ()) -> None:
+        super().step(gradients, moves & (torch.arange(len(moves)) == 0))
+        self._replicas.x[1:] = self._replicas.x[0]
+
+
 class OneExchange(SideBySide):
     """The workers of the config's strategy, stepped as `disttrain simulate` does. Gradients that are compressed need this."""
 
@@ -106,6 +115,8 @@ class OneExchange(SideBySide):
         self.running, training = [config.build_strategy()], config.training
         recipe = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self._engine = Engine(self.replicas, self.running[0], StackedWorld(workers), *recipe)
+        if self.running[0].replicated and not delays_gradients(self.running[0]):
+            self._engine.optimizer = OptimizerOfEqualRows(self.replicas, config.optimizer.build, config.lr_multiplier)
 
     def step(self, step: int) -> None:
         with self._engine.trying():

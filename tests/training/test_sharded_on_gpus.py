@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 SHORT = ("training.steps=5", "training.validate_every=3", "training.validation_batches=1", "checkpoint.every=3")
 COSMOS = ("optimizer={name: cosmos, rank: 4, ns_dtype: float32}", "model.layers=1", "checkpoint.best=validation_loss")
 ROUNDS = "strategy={name: thin_link, period: 2, fragments: 2, delay: 1}"
-AUTO = "strategy={name: auto, link: 1mbit, step_time: 1s}"
+AUTO = "strategy={name: auto, link: 10kbit, step_time: 1s}"
 GPU = "launch.device=cuda"
 
 
@@ -53,6 +53,17 @@ def test_cosmos_with_late_fragments_saves_resumes_and_exports_in_one_order(launc
 def test_exchanges_between_hosts_stay_off_nccl(launched, tmp_path, strategy):
     runs = [("run", SHARDED, GPU, *SHORT, *COSMOS, strategy)]
     assert_one_order(launched(4, on_gpus, write_config(tmp_path), tmp_path, runs, (2, 2)), [(0, 1), (2, 3)])
+
+
+@pytest.mark.parametrize("link", ["100mbit", "100kbit"], ids=["exact", "late"])
+def test_autos_gradients_cross_hosts_by_nccl_in_the_loops_order(launched, tmp_path, link):
+    runs = [("run", SHARDED, GPU, *SHORT, *COSMOS, AUTO, f"strategy.link={link}", "training.steps=7")]
+    messages = launched(4, on_gpus, write_config(tmp_path), tmp_path, runs, (2, 2))
+    assert {each.thread for own in messages for each in own} == {"MainThread"}
+    for peers in ((0, 2), (1, 3)):
+        first, second = ([each for each in messages[rank] if each.ranks == peers] for rank in peers)
+        assert first == second != []
+    assert records(tmp_path / "run", "period")[-1] == 1
 
 
 def with_peft_on_gpus(*arguments):

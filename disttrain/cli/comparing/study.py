@@ -15,7 +15,7 @@ from disttrain.cli.comparing.jobs import Failure, Job, Measured, PredictionJob, 
 from disttrain.cli.comparing.rates import factors_to_try, with_rate_factor
 from disttrain.cli.comparing.rows import DDP, ComparedRow
 from disttrain.cli.comparing.runner import Runner
-from disttrain.cli.planning.choice import ForecastInputs, Worker, fitted, strategy_for
+from disttrain.cli.planning.choice import ForecastInputs, Worker, fitted
 from disttrain.cli.planning.prediction import Link
 from disttrain.core.errors import UserError
 from disttrain.strategies import AutoConfig, CO2Config
@@ -78,9 +78,6 @@ class RowTrainings:
             return amended(config, [f"strategy.period={co2.period}"])
         if not isinstance(auto := config.strategy, AutoConfig):
             return config
-        if self.full_config.is_sharded:  # it then makes rounds on any link, which a simulation would not know
-            rounds = strategy_for(self._situation(config).decision(), config.training.steps)
-            return config.model_copy(update={"strategy": rounds})
         link = self._conditions.link
         told = [f"strategy.link={round(link.bits_per_second)}", f"strategy.latency={link.latency_seconds:.6f}s"] * (not auto.link)
         return amended(config, [*told, *[f"strategy.step_time={max(self.step_seconds, 1e-6):.6f}s"] * (not auto.step_time)])

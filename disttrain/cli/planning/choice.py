@@ -71,7 +71,6 @@ class ForecastInputs(NamedTuple):
     entry_bytes: int = 4
     """The element size of the trained parameters."""
     is_sharded: bool = False
-    """Whether workers shard their models. ``auto`` then makes rounds on any link."""
     compresses_gradients: bool = True
     devices: int = 1
     """The devices of each worker, which share its link."""
@@ -135,7 +134,7 @@ class ForecastInputs(NamedTuple):
         if size > 1:
             hosts = Hosts.of([worker // size for worker in range(load.num_workers)], rank=0)
             load = load._replace(crowding_percent=round(100 * hosts.crowding))
-        if self.compresses_gradients and not self.is_sharded:
+        if self.compresses_gradients:
             load = load.with_compression(self.layout, size)
         return load if self.has_room_for_the_delay else load.without_the_delay()
 
@@ -152,7 +151,7 @@ class ForecastInputs(NamedTuple):
     def gradients(self) -> Gradients | None:
         """The way in which ``auto`` would average gradients; None if it would make rounds."""
         load, step = self.load, self.step_microseconds
-        return None if self.is_sharded else load.cheapest_gradients(self._speed_under(load), step, step)
+        return load.cheapest_gradients(self._speed_under(load), step, step)
 
     @property
     def strategy_of_auto(self) -> StrategyConfig:
@@ -163,10 +162,10 @@ class ForecastInputs(NamedTuple):
 
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
-        if self.is_sharded and self.devices > 1:  # it adapts its rounds to the time that they take through the leader
-            return _rounds_of_hosts(self)
         load, step = self.load, self.step_microseconds
-        return decide(load, self._speed_under(load), step, step, may_average_gradients and not self.is_sharded)
+        rounds = decide(load, self._speed_under(load), step, step, may_average_gradients)
+        is_relayed = self.is_sharded and self.devices > 1  # it adapts its rounds to the time that they take through the leader
+        return _rounds_of_hosts(self) if rounds is not None and is_relayed else rounds
 
     def without(self, number: int) -> "ForecastInputs":
         """Returns the situation without worker ``number``. The other workers divide the same batch."""

@@ -5,7 +5,7 @@ The site makes the same exchanges as a site with a whole model, so both kinds ca
 
 import hashlib
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -22,6 +22,7 @@ from disttrain.driver.model_state.copies import averages_of, merge_common
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE
 from disttrain.driver.sharded.base import ShardedBase
+from disttrain.driver.sharded.delegated_state import StateWithADelegate
 from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.shard_gradients import BackwardGradients, ShardGradients
@@ -32,7 +33,7 @@ from disttrain.driver.step_gradients import StepGradients
 from disttrain.strategies.anywhere import runs_anywhere, world_for
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.delayed import Delayed
-from disttrain.strategies.roles import HasStatesByParameter, counted_steps, rounds_of
+from disttrain.strategies.roles import DelegatesGradients, HasStatesByParameter, Shards, counted_steps, rounds_of
 from disttrain.worlds.messages import Floats, Message
 from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.same_start import make_equal
@@ -59,12 +60,21 @@ class ShardedSite(ShardedBase):
         part.show_to(world)
         strategy.context.parameters_abroad = part.model.trained
         strategy.context.weights_have_16_bits = part.x.element_size() == 2
+        self._shards = part if isinstance(part, OwnShards) else None
+        if isinstance(strategy, DelegatesGradients) and world.peers is not None:
+            self._shards = OwnShards(module, world.site, part.model)
+            strategy.shards = Shards(self._shards.x, self._shards.layout, world.with_part(self._shards))
         strategy.begin(part.x, part.layout, world_for(strategy, world), seed)
         super().__init__(module, strategy, part.model, world)
         self._part = part
+        self._exchanger: StepGradients | None = None
+        self._on_shards: Strategy | None = None  # the strategy that gets the gradients of this process's own shards now
+        self._its_hooks = self._ends.enter_context(ExitStack())
         if isinstance(part, OwnShards):
             self._state: StateOfShards | DividedState = StateOfShards(strategy, part)
-            self._exchanger: StepGradients | None = self._with_the_peers(part)
+            self._hand_gradients_to(strategy)
+        elif self._shards is not None:
+            self._state = StateWithADelegate(strategy, part.division, self._shards)
         else:
             self._state = DividedState(strategy, part.division, world.site)
             self._exchanger = _RelayedGradients(strategy, part) if strategy.reduces_gradients else None
@@ -75,17 +85,29 @@ class ShardedSite(ShardedBase):
         part.model.after_writing = self._writes.after_a_move
         self._ends.callback(setattr, self, "_has_ended", True)
 
-    def _with_the_peers(self, part: OwnShards) -> StepGradients:
-        strategy = self.strategy
-        if not isinstance(strategy, Delayed):
-            return self._in_backward(BackwardGradients, part)
-        return ShardGradients(strategy, part, self.norm)
+    def _hand_gradients_to(self, strategy: Strategy | None) -> None:
+        """Replaces the hooks for gradients and trial steps by those of a strategy that has begun on this process's shards."""
+        assert self._shards is not None
+        self._its_hooks.close()
+        self._on_shards = strategy
+        self._exchanger = self._trials = self._late_sending = None
+        if isinstance(strategy, Delayed):
+            self._exchanger = ShardGradients(strategy, self._shards, self.norm)
+        elif strategy is not None:
+            self._exchanger = self._in_backward(BackwardGradients, strategy, self._shards)
 
-    def _in_backward(self, kind: type[BackwardGradients], part: OwnShards) -> BackwardGradients:
+    def _follow_the_choice(self) -> None:
+        if isinstance(self.strategy, DelegatesGradients) and self._shards is not None:
+            delegate = self.strategy.delegate if self.strategy.gradients_due else None
+            if delegate is not self._on_shards:
+                self._hand_gradients_to(delegate)
+        super()._follow_the_choice()
+
+    def _in_backward(self, kind: type[BackwardGradients], strategy: Strategy, part: OwnShards) -> BackwardGradients:
         def passes() -> int:
             return self.passes if self.completes and not self.accumulates() else 0
 
-        return kind(self.module, self.strategy, part, self.norm, passes, self._before_sending, self._ends)
+        return kind(self.module, strategy, part, self.norm, passes, self._before_sending, self._its_hooks)
 
     @property
     def _gradients(self) -> StepGradients | None:
@@ -103,14 +125,14 @@ class ShardedSite(ShardedBase):
         return self._part, self._state
 
     def _new_trial_steps(self) -> TrialStepsOfShards:
-        if isinstance(self._part, OwnShards):
-            return TrialStepsOfShards(self.module, self.strategy, self._model, self._ends)
-        return ShardedTrialSteps(self.module, self.strategy, self._part, self._ends)
+        if self._on_shards is not None:
+            return TrialStepsOfShards(self.module, self._on_shards, self._model, self._its_hooks)
+        return ShardedTrialSteps(self.module, self.strategy, self._relayed[0], self._ends)
 
     def _new_late_sending(self) -> LateSending:
-        assert isinstance(self._part, OwnShards), "a leader that relays uses no nccl"
-        last_in_block = {block: self._model.trained[name] for name, block in self._part.blocks.items()}
-        return LateSending(self.strategy, list(last_in_block), list(last_in_block.values()), self._ends)
+        assert self._shards is not None, "a leader that relays uses no nccl"
+        last_in_block = {block: self._model.trained[name] for name, block in self._shards.blocks.items()}
+        return LateSending(self.strategy, list(last_in_block), list(last_in_block.values()), self._its_hooks)
 
     def _hash(self) -> str:
         return f"hash {sha256_of(dict(self._model.parameters))[:16]}"
@@ -344,6 +366,7 @@ class ShardedSite(ShardedBase):
 
     def restore_own(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
+        self._follow_the_choice()
         if isinstance(self._exchanger, BackwardGradients):
             self._exchanger.waits_for_the_step = bool(saved.get("waits_for_the_step"))
         if isinstance(self._trials, ShardedTrialSteps):

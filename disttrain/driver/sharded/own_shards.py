@@ -30,9 +30,9 @@ class OwnShards(ModelPart):
 
     has_all_rows = False
 
-    def __init__(self, module: nn.Module, site: ShardGroup) -> None:
+    def __init__(self, module: nn.Module, site: ShardGroup, model: ShardedModel | None = None) -> None:
         self.site = site
-        self.model = ShardedModel(module, site)
+        self.model = model or ShardedModel(module, site)
         modules, trained = sharded_parts(module), self.model.trained
         innermost = {parameter: number for number, each in enumerate(modules) for parameter in each.parameters()}
         names = sorted(trained, key=lambda name: innermost[trained[name]])

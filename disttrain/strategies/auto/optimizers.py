@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain.core.parameters import shard_of
 from disttrain.worlds.world import World
 
 
@@ -27,6 +28,8 @@ def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
     else:
         by_state = [each.unbind() for optimizer in optimizers for each in _states(optimizer) if each.ndim]
     for rows in by_state:
+        if not rows[0].numel():  # a shard may be empty
+            continue
         first = world.broadcast(torch.stack(rows).reshape(len(rows), -1))
         for row in rows:
             row.copy_(first.view(row.shape))
@@ -36,4 +39,4 @@ def _states(optimizer: Optimizer) -> Iterator[Tensor]:
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             state = optimizer.state.get(parameter, {})
-            yield from (state[key] for key in sorted(state) if isinstance(state[key], Tensor) and state[key].numel())
+            yield from (shard_of(state[key]) for key in sorted(state) if isinstance(state[key], Tensor) and state[key].numel())

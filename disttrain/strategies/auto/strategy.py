@@ -12,6 +12,7 @@ Workers that change from rounds to gradients take the mean of their models, and 
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from enum import IntEnum
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
@@ -20,6 +21,7 @@ from pydantic import Field
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain.core.errors import UserError
 from disttrain.core.parameters import Layout, Unit
 from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto import optimizers
@@ -39,12 +41,13 @@ from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.gradients import CONFIGS, WITH_FULL_ERRORS, Gradients, has_room_for_the_delay
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures, Reporter, probe, summarize_reports
 from disttrain.strategies.auto.speedup import Speedup
-from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.strategies.base import StrategyConfig, strategies
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.needs import Need
 from disttrain.strategies.roles import (
     Cadence,
+    DelegatesGradients,
     HasArrangement,
     MayDelayGradients,
     ReducesInPlace,
@@ -56,7 +59,7 @@ from disttrain.strategies.rounds import Pending
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.thin_link.strategy import ThinLink, ThinLinkConfig
 from disttrain.worlds.messages import Attendance, Header
-from disttrain.worlds.world import CPU, InFlight, World
+from disttrain.worlds.world import CPU, InFlight, Lane, World
 
 FIRST_STEPS = 4
 LEAST_PROBE = 2**18
@@ -104,14 +107,14 @@ class Choice(NamedTuple):
         )
 
 
-class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
+class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
     """The strategy ``auto``: a ``thin_link`` that changes its own period and delay, or replaces rounds by averaged gradients.
 
     Threads: :meth:`average`, ``Reporter.gather_reports`` and the probe of the link run as jobs on the lane. All other methods run
     in the training loop's thread, and so does the second probe, over the GPUs' interconnect. Workers decide only by gathered
     reports, so all of them make the same change in the same tick.
 
-    Compressed gradients are left to a strategy of their own, which exists only while they are chosen.
+    Compressed gradients are left to a delegate, which exists only while they are chosen.
     """
 
     may_retime = True
@@ -131,15 +134,19 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
         self._optimizers: list[Optimizer] = []
         self._has_skips = self._was_left_out = False
         self._longest_step = 1  # in steps of the run
-        self._compressing: Strategy | None = None
         self._may_compress = config.compresses_gradients
         self._may_delay = True
         self._has_full_errors = False
         self._announcer = ChoiceAnnouncer(self, self._estimates, config.link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        self.averages_gradients = self.context.may_average_gradients and not world.elastic and world.size > 1
+        may_average = self.context.may_average_gradients or self.shards is not None
+        self.averages_gradients = may_average and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
+        self._peers: Lane = self.lane  # the processes whose weights and optimizer states correspond to this one's
+        if self.shards is not None:
+            self._peers = self.shards.world.lane("changes", in_step=True)
+            self.context.find_unused_parameters = True  # FSDP allows them, and so do rounds
         self._reporter = Reporter(self.context.step_timer)
         cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else None
         self._estimates.load = LinkLoad.of(self.whole_layout, x.element_size(), world.size, world.elastic, cost_saving)
@@ -152,7 +159,7 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
         hosts, load = self.world.hosts, self._estimates.load._replace(compressed_bytes={})
         self._may_compress = is_allowed
         if is_allowed and self.averages_gradients and not self.context.has_sparse_gradients:
-            load = load.with_compression(self.layout, hosts.group_size)
+            load = load.with_compression(self.whole_layout, hosts.group_size)
         if not self._may_delay:
             load = load.without_the_delay()
         is_crowded = self.settings.link is None and hosts.group_size > 1
@@ -161,34 +168,38 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
 
     def _take(self, way: Gradients, has_full_errors: bool = False) -> None:
         """Averages gradients in this way from now on, whenever they are due. All workers must call it."""
-        if self._compressing is not None:
-            self._compressing.finish()
-        self._estimates.way, self._compressing = way, None
+        if self.delegate is not None:
+            self.delegate.finish()
+        self._estimates.way, self.delegate = way, None
         self.gradients = self.late_gradients = None
         self._has_full_errors = has_full_errors and way in WITH_FULL_ERRORS
-        if way != Gradients.EXACT:
-            self._compressing = inner = (WITH_FULL_ERRORS if self._has_full_errors else CONFIGS)[way].build()
-            inner.context = self.context
-            inner.begin(self.x, self.layout, self.world, self.seed)
-            self.gradients, self.late_gradients = inner.gradients, late_gradients_of(inner)
+        if way == Gradients.EXACT and self.shards is None:
+            return
+        self.delegate = (WITH_FULL_ERRORS if self._has_full_errors else CONFIGS)[way].build()
+        self.delegate.context = self.context
+        x, layout, world = self.shards or (self.x, self.layout, self.world)
+        self.delegate.begin(x, layout, world, self.seed)
+        self.context.begin(self.world)  # rounds measure their own part of the model, and not the delegate's
+        self.gradients = self.delegate.gradients
+        self.late_gradients = late_gradients_of(self.delegate)
 
     def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
-        assert self._compressing is not None
-        return self._compressing.reduce(units, gradients)
+        assert self.delegate is not None
+        return self.delegate.reduce(units, gradients)
 
     def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
-        assert self._compressing is not None
-        reduce_in_place(self._compressing, units, gradients)
+        assert self.delegate is not None
+        reduce_in_place(self.delegate, units, gradients)
 
     def swap_gradients(
         self, units: Sequence[Unit], gradients: Sequence[Tensor], with_the_mean: Callable[[Tensor], object] = lambda _: None
     ) -> None:
-        assert isinstance(self._compressing, MayDelayGradients)
-        self._compressing.swap_gradients(units, gradients, with_the_mean)
+        assert isinstance(self.delegate, MayDelayGradients)
+        self.delegate.swap_gradients(units, gradients, with_the_mean)
 
     def send_late_gradients(self, share: float) -> None:
-        if isinstance(self._compressing, MayDelayGradients):
-            self._compressing.send_late_gradients(share)
+        if isinstance(self.delegate, MayDelayGradients):
+            self.delegate.send_late_gradients(share)
 
     @property
     def _overrides_reduce(self) -> bool:
@@ -233,9 +244,9 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
 
     def before_step(self) -> bool:
         if self.gradients_due and self.steps == self.choice.since:  # not earlier: the driver moves copies of the weights in it
-            optimizers.copy_first_state(self._optimizers, self.lane)
-        if self._compressing is not None:
-            self._compressing.before_step()  # which commits its exchange; the driver drops a mean that is not finite
+            optimizers.copy_first_state(self._optimizers, self._peers)
+        if self.delegate is not None:
+            self.delegate.before_step()  # which commits its exchange; the driver drops a mean that is not finite
         return super().before_step()
 
     @property
@@ -296,10 +307,11 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
         """Returns this process's reports ``[L, k]``.
 
         Their fingerprint is a hash of what must be equal on all workers. That is the weights while gradients are averaged, and
-        otherwise the kind of optimizer, without which workers cannot change to gradients.
+        otherwise the kind of optimizer, without which workers cannot change to gradients. Shards are not hashed: as under other
+        strategies, sharded hosts are made equal only at the end.
         """
         report = self._reporter.take_report()
-        if self.gradients_due:
+        if self.gradients_due and self.shards is None:
             hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
         else:
             hashes = [optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0] * len(self.x)
@@ -346,9 +358,11 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
             self._allow_compression(self._may_compress)
             chosen = self._decide(self._estimates.link)
         if isinstance(chosen, Gradients):
-            self._begin_gradients(chosen)
+            with self.part.live():
+                self._begin_gradients(chosen)
         elif before != ExchangeMode.ROUNDS:
-            self._begin_rounds(chosen)
+            with self.part.live() if before == ExchangeMode.GRADIENTS else nullcontext():
+                self._begin_rounds(chosen)
         if (self.choice.mode, self._estimates.way) != (before, way):
             self._announce("has chosen" if before == ExchangeMode.UNDECIDED else "changes to")
 
@@ -360,17 +374,28 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
         load = self._estimates.load
         enough = max(LEAST_PROBE, load.gradient_bytes if self.averages_gradients else 2 * load.fragment_bytes)
         link = LinkSpeed(*self.lane.start(self.lane.once, lambda lane: probe(lane, self.context.step_timer, enough)).take())
-        may_be_faster = self.x.is_cuda and link.bytes_per_second >= LOCAL_NETWORK and self.choice.mode != ExchangeMode.GRADIENTS
+        may_be_faster = link.bytes_per_second >= LOCAL_NETWORK and self.choice.mode != ExchangeMode.GRADIENTS
         if may_be_faster and self.averages_gradients and self._decide(link) is not Gradients.EXACT:
-            link = probe(self.world, self.context.step_timer, enough, self.x.device)  # over the gradients' backend
-            if self.world.has_nccl:  # whose ring gives a worker all of its host's link
-                return link._replace(bytes_per_second=link.bytes_per_second * 100 // load.crowding_percent)
+            return self._probe_the_way_of_gradients(enough) or link
+        return link
+
+    def _probe_the_way_of_gradients(self, enough_bytes: int) -> LinkSpeed | None:
+        """Returns None if gradients take the way that was probed already: one connection of gloo for each worker."""
+        timer, site = self.context.step_timer, self.world.site
+        if self.shards is not None:  # all processes of a host send at once
+            own = probe(self._peers, timer, enough_bytes // site.size, self.x.device)
+            return LinkSpeed(*site.from_leader(lambda: [site.size * own.bytes_per_second, own.latency]))
+        if not self.x.is_cuda:
+            return None
+        link = probe(self.world, timer, enough_bytes, self.x.device)
+        if self.world.has_nccl:  # whose ring gives a worker all of its host's link
+            return link._replace(bytes_per_second=link.bytes_per_second * 100 // self._estimates.load.crowding_percent)
         return link
 
     def _begin_gradients(self, way: Gradients) -> None:
         self._take(way)
         if self.choice.mode != ExchangeMode.GRADIENTS:
-            self.x.copy_(self.lane.mean(self.x))  # which has the deltas that are still in flight
+            self.x.copy_(self._peers.mean(self.x))  # which has the deltas that are still in flight
         self.restart(self.x[:1])
         self.retime(SHORTEST_ROUND, 1, anew=True)  # for the reports
         self._estimates.assume(waiting=self._estimates.load.waiting(self._estimates.link, self._estimates.measures.step, way))
@@ -389,7 +414,7 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
 
     def _broadcast_weights(self) -> None:
         """Gives all workers worker 0's weights. Different processors round differently, so even replicas drift apart."""
-        self.x.copy_(self.lane.broadcast(self.x))
+        self.x.copy_(self._peers.broadcast(self.x))
 
     def _adapt(self, latest: Measures) -> None:
         """Reads the latest reports. Changes the period and delay if needed, or schedules another probe."""
@@ -399,7 +424,8 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
             self._adapt_rounds(is_the_first_measurement=not was_link_known)
         elif self.averages_gradients:
             if latest.fingerprints > 1:
-                self._broadcast_weights()
+                with self.part.live():
+                    self._broadcast_weights()
             now = self._estimates.measures
             suits = suits_gradients(self._estimates.way, now.waiting, now.step, now.fastest_step, is_averaging=True)
             if self._has_skips or (self.settings.adapts and not suits):
@@ -476,35 +502,42 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
         self._reports.discard()
         if self.choice.mode != ExchangeMode.GRADIENTS:
             return super().finish()
-        if self._compressing is not None:
-            self._compressing.finish()
+        if self.delegate is not None:
+            self.delegate.finish()
         self._broadcast_weights()
         return self.evaluation()
 
     def settle(self) -> None:
         super().settle()
         self._reports.settle(waits=self.backlog is None, site=self.world.site)
-        if self._compressing is not None:
-            self._compressing.settle()
+        if self.delegate is not None:
+            self.delegate.settle()
 
     @property
     def shared(self) -> dict[str, Tensor]:
         reports = {f"report.{name}": state for name, state in self._reports.state.items()}
-        gradients = {} if self._compressing is None else _of_gradients(self._compressing.shared)
+        gradients = {} if self.delegate is None else _of_gradients(self.delegate.shared)
         return super().shared | reports | self._estimates.state | {"choice": self._choice} | gradients
 
     @property
     def local(self) -> dict[str, Tensor]:
-        return super().local | ({} if self._compressing is None else _of_gradients(self._compressing.local))
+        return super().local | ({} if self.delegate is None else _of_gradients(self.delegate.local))
 
     @property
     def arrangement(self) -> dict[str, int]:
-        inner: dict[str, int] = self._compressing.arrangement if isinstance(self._compressing, HasArrangement) else {}
+        inner: dict[str, int] = self.delegate.arrangement if isinstance(self.delegate, HasArrangement) else {}
         own = {"may_compress": self._may_compress, "may_delay": self._may_delay, "full_errors": self._has_full_errors}
+        if self.shards is not None:
+            own |= {"has_peers": True, "needs_peers": self.gradients_due}
         return inner | {"way": int(self._estimates.way)} | {name: int(each) for name, each in own.items()}
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
         """A run of an earlier release keeps its choices. Up to 0.3.0, the ways had other numbers, under another name."""
+        if self.shards is None and saved.get("needs_peers"):
+            raise UserError("auto has been averaging gradients between sharded hosts, which needs equally many processes on "
+                            "each: resume on such hosts, or start from the weights by training.initial_weights")  # fmt: skip
+        if self.shards is not None and not saved.get("has_peers"):  # it has had only rounds to choose from
+            self.shards, self.averages_gradients = None, False
         earlier = [way for way in Gradients if way != Gradients.FOUR_BITS]
         way = Gradients(saved["way"]) if "way" in saved else earlier[saved.get("gradients", 0)]
         self._may_delay = bool(saved.get("may_delay", True))
@@ -512,12 +545,12 @@ class Auto(HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
             way != Gradients.EXACT or (self.settings.compresses_gradients and bool(saved.get("may_compress")))
         )
         self._take(way, has_full_errors=bool(saved.get("full_errors", True)))
-        if isinstance(self._compressing, HasArrangement):
-            self._compressing.rearrange(saved)
+        if isinstance(self.delegate, HasArrangement):
+            self.delegate.rearrange(saved)
 
 
 def _of_gradients(states: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {f"gradients.{name}": state for name, state in states.items()}
+    return {DelegatesGradients.PREFIX + name: state for name, state in states.items()}
 
 
 def _summary(reports: InFlight) -> Tensor:

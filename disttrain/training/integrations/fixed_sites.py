@@ -79,9 +79,9 @@ class FixedSite(FixedWorker, ShardedSite):
             if isinstance(self._exchanger, HybridGradients):
                 self._exchanger.leave_to_fsdp(module, switch, self._count_equally, self._ends)
 
-    def _in_backward(self, kind: type[BackwardGradients], part: OwnShards) -> BackwardGradients:
+    def _in_backward(self, kind: type[BackwardGradients], strategy: Strategy, part: OwnShards) -> BackwardGradients:
         is_torchs_own = isinstance(self.strategy, DDP) and part.model.holders.mesh.ndim > 1
-        return super()._in_backward(HybridGradients if is_torchs_own else kind, part)
+        return super()._in_backward(HybridGradients if is_torchs_own else kind, strategy, part)
 
     def _count_equally(self) -> bool:
         return self.strategy.context.gradient_weights is None and self.balancer.row.is_even

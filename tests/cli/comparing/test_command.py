@@ -121,11 +121,11 @@ def test_rows_with_other_samples_are_named(compared):
     assert "the loss of alone is not on the same held-out samples" in result.output
 
 
-def test_sharded_hosts_make_rounds_on_any_link(compared):
+def test_sharded_hosts_choose_as_whole_ones_do(compared):
     fast = "--keep-rate", "--row", "auto", "--link", "100gbit", "--step-time", "1s"
     whole, sharded = compared(*fast), compared(*fast, "training.sharding=fsdp")
-    assert sharded.rows["auto"]["sent_bytes"] < whole.rows["auto"]["sent_bytes"] / 10
-    assert "auto takes gradients in every step" in whole.output
+    assert sharded.rows["auto"]["sent_bytes"] == whole.rows["auto"]["sent_bytes"]
+    assert "auto takes gradients in every step" in sharded.output
     assert load_config(sharded.figures["winner_config"]).config.is_sharded
 
 

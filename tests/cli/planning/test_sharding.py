@@ -52,14 +52,21 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
     assert "weights 102.0 kB, gradients 102.0 kB, optimizer 204.0 kB" in sharded
 
 
-@pytest.mark.parametrize(("link", "name"), [("100gbit", "ddp_cast"), ("2mbit", "quantized"), ("20kbit", "auto")])
-def test_sharded_workers_are_never_advised_ddp_and_auto_gives_them_rounds(capsys, link, name):
+@pytest.mark.parametrize(
+    ("link", "name", "of_auto"),
+    [
+        ("100gbit", "ddp_cast", "gradients in every step"),
+        ("2mbit", "quantized", "gradients in 2"),
+        ("20kbit", "auto", "thin_link"),
+    ],
+)
+def test_sharded_workers_are_never_advised_ddp_and_auto_follows_their_link(capsys, link, name, of_auto):
     settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
     plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, link, None, "1s", None, None, 2)
     said = " ".join(capsys.readouterr().out.split())
     assert f"take strategy.name={name} " in said
-    assert "auto would take thin_link" in said
-    assert " ddp " not in said
+    assert f"auto would take {of_auto}" in said
+    assert " ddp " not in said.replace("as ddp does", "")
     assert all(row in said for row in ("ddp: FSDP over all hosts", "torch's hybrid FSDP, bf16"))
 
 

@@ -1,0 +1,47 @@
+"""The state of a sharded process whose strategy has rounds on the parameters that it owns, and a delegate on its shards."""
+
+from torch import Tensor
+
+from disttrain.driver.sharded.division import Division
+from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
+from disttrain.driver.sharded.state import DividedState, Pieces, States
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import Blocks, DelegatesGradients
+
+PREFIX = DelegatesGradients.PREFIX
+
+
+class StateWithADelegate(DividedState):
+    """Divides the delegate's states by :class:`StateOfShards`, and all others as the base class does."""
+
+    def __init__(self, strategy: Strategy, division: Division, shards: OwnShards) -> None:
+        super().__init__(strategy, division, shards.site)
+        self._shards = shards
+
+    @property
+    def _of_the_delegate(self) -> StateOfShards:
+        assert isinstance(self._strategy, DelegatesGradients)
+        return StateOfShards(self._strategy.delegate or Strategy(), self._shards)
+
+    def _divided(self, states: States) -> dict[str, Blocks | None]:
+        return super()._divided(_of_rounds(states))
+
+    def small(self, states: States) -> dict[str, Tensor]:
+        of_gradients = {name: each for name, each in states.items() if name.startswith(PREFIX)}
+        return super().small(_of_rounds(states)) | self._of_the_delegate.small(of_gradients)
+
+    def pieces(self) -> dict[str, Tensor]:
+        return super().pieces() | _prefixed(self._of_the_delegate.pieces())
+
+    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
+        of_rounds = {name: each for name, each in saved.items() if not name.startswith(PREFIX)}
+        of_gradients = {name.removeprefix(PREFIX): each for name, each in saved.items() if name.startswith(PREFIX)}
+        return super().own_pieces(of_rounds) | _prefixed(self._of_the_delegate.own_pieces(of_gradients))
+
+
+def _of_rounds(states: States) -> States:
+    return {name: each for name, each in states.items() if not name.startswith(PREFIX)}
+
+
+def _prefixed(pieces: States) -> dict[str, Tensor]:
+    return {PREFIX + name: each for name, each in pieces.items()}
