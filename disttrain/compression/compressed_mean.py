@@ -13,7 +13,7 @@ Workers may be weighted by their work, in one of two ways (see `worlds/weighing.
   Δw moves the sum of all means by Δw times that one error. At a weight of zero, the error waits.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
@@ -27,7 +27,7 @@ from disttrain.compression.alike import alike
 from disttrain.compression.base import FINITE, USUAL, Compressor, is_built_in
 from disttrain.compression.codecs import by_shape
 from disttrain.compression.compact_error import COMPACT_ERROR, COMPACT_KINDS, CompactEF14, add_error_, error_bytes, store_error_
-from disttrain.compression.error_feedback import EF14, Exchanged, Feedback, NoFeedback
+from disttrain.compression.error_feedback import EF14, Exchanged, Feedback, NoFeedback, State
 from disttrain.compression.estimates import EstimateTracker
 from disttrain.compression.feedback_states import FeedbackStates, NewStates, States, is_expendable
 from disttrain.compression.power_sgd import PowerSGD
@@ -221,26 +221,45 @@ class CompressedMean:
     def _propose(
         self, units: Sequence[Unit], g: Tensor, into: Tensor | None, overwrites: bool, is_weight_known: bool
     ) -> Proposal:
-        """Applies the feedback to ``g [c, L, d]``. A weight that is not known yet may be 0, and then ``g`` is needed."""
-        unit, old, is_temporary = units[0], self.memory.old(units), self.memory.where is NewStates.TEMPORARY
-        is_ours = (overwrites or len(units) > 1) and is_temporary and is_weight_known and g.dtype == self.dtype
-        place = unit.flat(into)[None] if into is not None and len(units) == 1 else None
-        if is_ours and g.shape[1] == 1:
-            place = g
-        is_usual = self._are_usual(units, g)
-        proposal = partial(Proposal, unit, old=old, keys=self._keys(units, g.device), into=place, is_usual=is_usual)
-        rule = self.feedback.recurrence
-        if is_weight_known and rule and self.dtype == torch.float32 and self.exchange.can_fuse(unit, self.world.size):
-            borrowed = {"error": g} if is_ours and "error" in old else {}  # g is read before its error is written
-            others = old.keys() - borrowed.keys() - set(self.feedback.shared if is_temporary else ())
-            return proposal(g, new=borrowed | self.memory.new(units, {kind: old[kind] for kind in others}), fused=rule)
+        """Applies the feedback to ``g [c, L, d]``. A weight that is not known yet may be 0, and then ``g`` is needed again."""
+        unit = units[0]
+        old = self.memory.old(units)
+        is_spare = (overwrites or len(units) > 1) and is_weight_known  # several parameters are stacked, and so copied
+        may_overwrite = is_spare and g.dtype == self.dtype and self.memory.where is NewStates.TEMPORARY
+        proposal = partial(
+            Proposal,
+            unit,
+            old=old,
+            keys=self._keys(units, g.device),
+            into=g if may_overwrite and g.shape[1] == 1 else _place_in(into, units),
+            is_usual=self._are_usual(units, g),
+        )
+        if is_weight_known and self._fuses(unit):
+            new = self._memory_for_a_fused_rule(units, old, g if may_overwrite else None)
+            return proposal(g, new=new, fused=self.feedback.recurrence)
         new = self.memory.new(units, old)
         if isinstance(self.feedback, CompactEF14):
-            x = g if is_ours else g.to(self.dtype, copy=True)
+            x = g if may_overwrite else g.to(self.dtype, copy=True)
             add_error_(x, old[COMPACT_ERROR], unit.shape, self.feedback.decay)
             return proposal(x, new=new)
         hold_back = partial(_without_resting, g, unit.shape) if self.holds_errors else None
         return proposal(self.feedback.propose(g, old, new), new=new, hold_back=hold_back)
+
+    def _fuses(self, unit: Unit) -> bool:
+        """Whether the compressor applies the rule itself, in the passes in which it codes this parameter."""
+        has_a_recurrence = self.feedback.recurrence is not None
+        return has_a_recurrence and self.dtype == torch.float32 and self.exchange.can_fuse(unit, self.world.size)
+
+    def _memory_for_a_fused_rule(self, units: Sequence[Unit], old: States, spare: Tensor | None) -> States:
+        """Returns memory for the new states. The gradients' ``spare`` memory takes the error, because they are read first."""
+        needed = dict(old)
+        if self.memory.where is NewStates.TEMPORARY:
+            for kind in self.feedback.shared:  # it is computed later, in the memory of the mean
+                del needed[kind]
+        if spare is None or "error" not in needed:
+            return self.memory.new(units, needed)
+        del needed["error"]
+        return {"error": spare} | self.memory.new(units, needed)
 
     def _are_usual(self, units: Sequence[Unit], g: Tensor) -> Tensor | None:
         return None if self._guard is None else self._guard.are_usual(units, g)
@@ -273,32 +292,44 @@ class CompressedMean:
         self, units: Sequence[Unit], proposal: Proposal, received: Delivery, is_kept: Tensor | None, used: Tensor | None
     ) -> Tensor:
         """Stores the new states, and returns the optimizer's gradients ``[c, 1, d]``. ``used`` is a mask of `unused.py`."""
-        old, new, rule = proposal.old, dict(proposal.new), self.feedback
-        used = used if used is not None and may_be_any(~used) else None
-        in_use = is_kept if used is None else used if is_kept is None else used & is_kept
-
-        def store(kind: str) -> None:
-            mask = in_use if in_use is None else self._mask_for(kind, in_use, proposal.unit)
-            self.memory.write(units, kind, old[kind], new[kind], mask)
-
-        if isinstance(rule, CompactEF14):
-            received.add_own_(proposal.x, scale=-1.0)
-            store_error_(new[COMPACT_ERROR], proposal.x, proposal.unit.shape)
-        complete = rule.local if proposal.fused else ()
-        for kind in complete:
-            store(kind)  # before the mean overwrites the gradient's memory, which may hold the new error
-        mean = received.decode_mean(proposal.into)
+        if used is not None and not may_be_any(~used):
+            used = None
+        store = partial(self._store, units, proposal.old, _both(is_kept, used))
         if proposal.fused:
-            new = dict.fromkeys(rule.shared, mean) | new
-            mean = rule.commit_fused(mean, old, new)
-        elif not isinstance(rule, NoFeedback | CompactEF14) or not is_built_in(rule):
-            finite = _all_finite([received.least_header])
-            mean = rule.commit(Exchanged(mean, finite, received.add_own_, received.attendance), old, new)
-        for kind in sorted(new.keys() - complete):
-            store(kind)
+            mean = self._commit_fused(proposal, received, store)
+        else:
+            mean = self._commit(proposal, received)
+            store(proposal.new)
         if used is not None:
             mean.unflatten(-1, (used.shape[2], -1)).masked_fill_(~used, 0)
         return mean
+
+    def _commit(self, proposal: Proposal, received: Delivery) -> Tensor:
+        """Completes the proposal's new states, and returns the optimizer's gradients."""
+        rule = self.feedback
+        if isinstance(rule, CompactEF14):  # first, because the mean may overwrite the proposal
+            received.add_own_(proposal.x, scale=-1.0)
+            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.unit.shape)
+        mean = received.decode_mean(proposal.into)
+        if isinstance(rule, NoFeedback | CompactEF14) and is_built_in(rule):
+            return mean
+        finite = _all_finite([received.least_header])
+        return rule.commit(Exchanged(mean, finite, received.add_own_, received.attendance), proposal.old, proposal.new)
+
+    def _commit_fused(self, proposal: Proposal, received: Delivery, store: Callable[[State], None]) -> Tensor:
+        """Like :meth:`_commit`, if the compressor has written the rule's local states. Also stores all new states."""
+        rule = self.feedback
+        store({kind: proposal.new[kind] for kind in rule.local})  # first, because the mean may overwrite the new error
+        mean = received.decode_mean(proposal.into)
+        new = dict.fromkeys(rule.shared, mean) | dict(proposal.new)
+        mean = rule.commit_fused(mean, proposal.old, new)
+        store({kind: state for kind, state in new.items() if kind not in rule.local})
+        return mean
+
+    def _store(self, units: Sequence[Unit], old: State, is_kept: Tensor | None, new: State) -> None:
+        for kind, state in new.items():
+            mask = None if is_kept is None else self._mask_for(kind, is_kept, units[0])
+            self.memory.write(units, kind, old[kind], state, mask)
 
     def _mask_for(self, kind: str, blocks: Tensor, unit: Unit) -> Tensor:
         """Returns the mask for one kind of state, from that for the equal ``blocks [c, 1, k, 1]`` of the vectors."""
@@ -483,6 +514,18 @@ class CompressedMean:
 def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tensor:
     """Returns the random keys ``[L]`` for one parameter in one exchange; ``workers [L]`` are numbered in the whole run."""
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
+
+
+def _place_in(vector: Tensor | None, units: Sequence[Unit]) -> Tensor | None:
+    """Returns a view ``[1, 1, d]`` of a single parameter's entries in a ``vector``; None for a stack, which has no such view."""
+    return units[0].flat(vector)[None] if vector is not None and len(units) == 1 else None
+
+
+def _both(first: Tensor | None, second: Tensor | None) -> Tensor | None:
+    """Returns the conjunction of two masks, of which None stands for all entries."""
+    if first is None or second is None:
+        return second if first is None else first
+    return first & second
 
 
 def _all_finite(least_headers: Sequence[Tensor]) -> Tensor:

@@ -1,11 +1,15 @@
-"""How soon is DDP's final loss reached over a link on which DDP mostly waits? Ours, beside torch's DDP and its hooks.
+"""How soon is DDP's final loss reached over a link on which DDP waits? Ours, beside torch's DDP and its hooks.
 
-    sudo python -m simulations.benchmarks.ethernet [--steps 128] [--seeds 3] [--folder FOLDER]
+    sudo python -m simulations.benchmarks.ethernet [slow | gigabit] [--steps 128] [--seeds 3] [--folder FOLDER]
 
-Two real processes train a PLM, each on 4,096 tokens in a step. The link is chosen so that DDP waits four fifths of the time. No
-method's loss depends on the link, so each has two kinds of run: whole ones without a network for the loss, and short ones under
-`disttrain emulate` for the time of a step, in which the methods take turns. A method that ends behind DDP needs more steps, by
-the slope between DDP's losses with all steps and with half.
+Two real processes train a PLM:
+
+slow     Each has 4,096 tokens in a step. The link is chosen so that DDP waits four fifths of the time.
+gigabit  The link has 1 Gbit/s. The model is so large, beside its 128 tokens in a step, that DDP waits about half of the time.
+
+No method's loss depends on the link, so each has two kinds of run: whole ones without a network for the loss, and short ones
+under `disttrain emulate` for the time of a step, in which the methods take turns. A method that ends behind DDP needs more steps,
+by the slope between DDP's losses with all steps and with half.
 
 Tuning has a seed of its own. DDP gets a search of rates, and PowerSGD one of ranks, and then of rates. The others keep
 DDP's rate. Runs that the folder has already are not repeated.
@@ -22,28 +26,38 @@ from typing import NamedTuple
 from disttrain.core.quantities import PAYLOAD_SHARE, parse_bit_rate
 from disttrain.recording.run_folder import read_metrics, read_object
 from disttrain.strategies import CompressedConfig
+from simulations.shared import gain
 from simulations.shared.emulated_runs import EmulatedRun
 from simulations.shared.learning_rates import TUNING_SEED, best_rate
 from simulations.shared.places import CONFIGS, ROOT
 from simulations.shared.tables import markdown
 
 SETTINGS = (
-    "model.layers=2 data.sequence_length=64 optimizer.name=adamw training.batch_size=128 training.shares=equal launch.threads=1 "
+    "model.layers=2 data.sequence_length=64 optimizer.name=adamw training.shares=equal launch.threads=1 "
     "training.validate_every=0 checkpoint.every=0 recording.report=false imports=[simulations.benchmarks.torch_hooks]"
 )
-FIRST_RATE, RANKS = 4e-3, (4, 8, 16)
+RANKS = (4, 8, 16)
 TIMED_STEPS, TURNS = 14, 3
 WAITING = 0.8
 DDP, TWO_BITS = "name=ddp", "name=compressed compressor.name=row_column"
-METHODS = {
-    "torch's DDP": DDP,
-    "its bf16 hook": "name=torch_hook hook=bf16",
-    "2 bits": TWO_BITS,
-    "2 bits, a step late": f"{TWO_BITS} delay=1",
+OF_TORCH = {"torch's DDP": DDP, "its bf16 hook": "name=torch_hook hook=bf16"}
+
+
+class Scenario(NamedTuple):
+    settings: str
+    first_rate: float
+    ours: dict[str, str]
+    link: str | None = None
+
+
+SCENARIOS = {
+    "slow": Scenario("training.batch_size=128", 4e-3, {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1"}),
+    "gigabit": Scenario("training.batch_size=4 model.width=384 model.heads=6", 1e-3, {"4 bits": "name=quantized"}, link="1gbit"),
 }
 
 
 class Runs(NamedTuple):
+    settings: str
     folder: Path
     steps: int
 
@@ -52,7 +66,8 @@ class Runs(NamedTuple):
         if not (run / "summary.json").exists():
             shutil.rmtree(run, ignore_errors=True)
             verb, *options = command.split()
-            words = [*SETTINGS.split(), *(f"strategy.{each}" for each in strategy.split()), *settings, f"run.directory={run}"]
+            of_strategy = [f"strategy.{each}" for each in strategy.split()]
+            words = [*self.settings.split(), *of_strategy, *settings, f"run.directory={run}"]
             start = [sys.executable, "-m", "disttrain", verb, str(CONFIGS / "quickstart.yaml"), "--workers", "2", *options]
             if (done := subprocess.run([*start, *words], cwd=ROOT, capture_output=True, text=True)).returncode:
                 sys.exit(f"{done.stdout}{done.stderr}")
@@ -73,25 +88,28 @@ class Runs(NamedTuple):
         """Returns the steps that reach DDP's final loss, as a multiple of DDP's."""
         given = (strategy, rate, 1.0), (DDP, ddp_rate, 1.0), (DDP, ddp_rate, 0.5)
         ours, ddp, half = (fmean(self.loss(name, lr, seed, share) for seed in seeds) for name, lr, share in given)
-        return float(2 ** ((ours - ddp) / (half - ddp)))
+        return gain.more_steps(half, ddp, ours)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("scenario", nargs="?", choices=SCENARIOS, default="slow")
     parser.add_argument("--steps", type=int, default=128)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--folder", type=Path, default=ROOT / "runs" / "ethernet")
     options = parser.parse_args()
-    runs, seeds = Runs(options.folder.resolve(), options.steps), list(range(options.seeds))
+    scenario = SCENARIOS[options.scenario]
+    runs = Runs(f"{SETTINGS} {scenario.settings}", options.folder.resolve() / options.scenario, options.steps)
+    seeds = list(range(options.seeds))
 
     free = runs.timed(DDP, None)
-    link = f"{8 * free.wire_bytes / PAYLOAD_SHARE / (free.step_seconds * WAITING / (1 - WAITING)) / 1e6:.0f}mbit"
-    rate = best_rate(lambda lr: runs.loss(DDP, lr, TUNING_SEED), FIRST_RATE)
+    link = scenario.link or f"{8 * free.wire_bytes / PAYLOAD_SHARE / (free.step_seconds * WAITING / (1 - WAITING)) / 1e6:.0f}mbit"
+    rate = best_rate(lambda lr: runs.loss(DDP, lr, TUNING_SEED), scenario.first_rate)
     power_sgd = min(
         (f"name=torch_hook hook=power_sgd rank={rank}" for rank in RANKS),
         key=lambda each: runs.timed(each, link).step_seconds * runs.more_steps(each, rate, rate, [TUNING_SEED]),
     )
-    methods = {name: (strategy, rate) for name, strategy in METHODS.items()}
+    methods = {name: (strategy, rate) for name, strategy in (OF_TORCH | scenario.ours).items()}
     tuned = power_sgd, best_rate(lambda lr: runs.loss(power_sgd, lr, TUNING_SEED), rate)
     methods[f"torch's PowerSGD hook, {power_sgd.split()[-1]}"] = tuned
     over_links = [(DDP, None), *((strategy, link) for strategy, _ in methods.values())]

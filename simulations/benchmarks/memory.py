@@ -1,6 +1,6 @@
 """Bytes of memory per parameter that each strategy and optimizer needs: between steps, and at most within them.
 
-    python -m simulations.benchmarks.memory [NAME ...] [--matrices 100] [--workers 2]
+    python -m simulations.benchmarks.memory [NAME ...] [--matrices 100] [--workers 2] [--bits 2]
 
 Workers train a stack of equal matrices in float32, of which parameter and gradient are part of every figure. Strategies run
 with SGD without momentum, which keeps nothing; optimizers run without a strategy. For both, add the figures and subtract 8.
@@ -38,20 +38,21 @@ def main() -> None:
     parser.add_argument("names", nargs="*", help="strategies and optimizers; default: all")
     parser.add_argument("--matrices", type=int, default=100)
     parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--bits", type=int, default=4, help="of quantized")
     options = parser.parse_args()
     os.environ["MALLOC_MMAP_THRESHOLD_"] = "16384"  # freed tensors go back to the system at once
     with TemporaryDirectory() as folder:
-        mp.spawn(measure, (options.workers, folder, options.names, options.matrices), nprocs=options.workers)
+        mp.spawn(measure, (options.workers, folder, options.names, options.matrices, options.bits), nprocs=options.workers)
 
 
-def measure(rank: int, workers: int, folder: str, names: list[str], matrices: int) -> None:
+def measure(rank: int, workers: int, folder: str, names: list[str], matrices: int, bits: int) -> None:
     """Measure everything as one of the workers; the first one prints."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/meet", rank=rank, world_size=workers)
     # As in a model of 64 M parameters or more; in this small one, a stack would have a large part of all.
     matrix_optimizer.STACK_ENTRIES = matrices * WIDTH**2 // 16
     world = TorchWorld()
-    for kind, prepare in (("strategy", partial(with_strategy, world)), ("optimizer", with_optimizer)):
+    for kind, prepare in (("strategy", partial(with_strategy, world, bits)), ("optimizer", with_optimizer)):
         for name in strategies.names() if kind == "strategy" else optimizers.names():
             if (name in names if names else name not in ("auto", "import", "one_byte")) and (kind == "strategy" or rank == 0):
                 bytes_per_parameter(4, partial(prepare, name), PERIOD)  # loads libraries
@@ -63,10 +64,10 @@ def measure(rank: int, workers: int, folder: str, names: list[str], matrices: in
     os._exit(0)
 
 
-def with_strategy(world: TorchWorld, name: str, module: nn.Module) -> Prepared:
+def with_strategy(world: TorchWorld, bits: int, name: str, module: nn.Module) -> Prepared:
     """Attach a strategy."""
     kind = strategies[name]
-    settings = {"period": PERIOD, "keeps_progress": True, "fits_link": False}
+    settings = {"period": PERIOD, "keeps_progress": True, "fits_link": False, "bits": bits}
     strategy = kind(**{key: value for key, value in settings.items() if key in kind.model_fields}).build()
     strategy.context.total_steps = STEPS  # where there is a warm-up, it takes half of the rounds at most
     attached = attach(module, strategy, world)

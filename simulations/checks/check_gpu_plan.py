@@ -31,6 +31,8 @@ from simulations.shared.emulated_runs import verdict
 SHARDED = {"llama-1b": False, "llama-8b": True, "moe": True, "lora": False}
 ROWS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "econtrol": ("econtrol", {}),
+    "quantized": ("quantized", {}),
+    "two_bits": ("quantized", {"bits": 2}),
     "delay": ("econtrol", {"delay": 1}),
     "ddp_cast": ("ddp_cast", {}),
     "torch": (TORCH, {}),
@@ -107,7 +109,7 @@ def main() -> None:
         case = Case(model, hosts, sharded=SHARDED[model], strategy=strategy, settings=settings)
         ratios = ratios_of(case)
         print(f"| {name_of(case)} | {hosts} × {case.gpus} | {row} | {' | '.join(f'{each:.2f}' for each in ratios)} |", flush=True)
-        if row == "econtrol" and model.startswith("llama"):
+        if row in ("econtrol", "two_bits") and model.startswith("llama"):
             errors += [abs(each - 1) for each in ratios]
     if errors:
         verdict(max(errors) <= WORST, f"error with 2 bits: worst {max(errors):.1%} (at most {WORST:.0%})")

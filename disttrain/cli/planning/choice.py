@@ -36,6 +36,7 @@ from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.local_updates.period_fitting import period_for
 from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
+from disttrain.strategies.thin_link.offload import state_bytes
 from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 from disttrain.worlds.hosts import Hosts
 
@@ -326,7 +327,7 @@ def _worth_of_rounds(config: ThinLinkConfig, situation: ForecastInputs, computin
     return worth._replace(speedup=worth.speedup / apart)
 
 
-def _memory_bytes(config: StrategyConfig, situation: ForecastInputs, state_bytes: int) -> int:
+def _memory_bytes(config: StrategyConfig, situation: ForecastInputs, lasting_bytes: int) -> int:
     """Compressed gradients have the temporaries of only one bucket or message at a time."""
     numel, host = situation.layout.numel, situation.host
     if isinstance(config, InGroupsConfig) and sends_by_parts(config, host):
@@ -334,8 +335,8 @@ def _memory_bytes(config: StrategyConfig, situation: ForecastInputs, state_bytes
     elif isinstance(config, CompressedConfig):
         temporaries = bucket_bytes(config, situation.layout)
     else:
-        return state_bytes + round(config.build().temporary_copies * 4 * numel)
-    return state_bytes + temporaries + config.delay * 2 * 4 * numel  # the vector in flight, and the common weights
+        return lasting_bytes + round(config.build().temporary_copies * 4 * numel)
+    return lasting_bytes + temporaries + config.delay * 2 * 4 * numel  # the vector in flight, and the common weights
 
 
 def _share_of_gradients(config: StrategyConfig) -> float | None:
@@ -405,6 +406,14 @@ def forecasts_of_layers(situation: ForecastInputs) -> list[Forecast]:
 def forecast_of_auto(situation: ForecastInputs) -> Forecast:
     """Returns the forecast of the strategy that ``auto`` chooses. The situation must have several workers."""
     return forecast(situation.strategy_of_auto, situation)
+
+
+def with_state_of_rounds(of_auto: Forecast, situation: ForecastInputs) -> Forecast:
+    """Adds the memory that ``auto`` keeps while it averages gradients, so that it can change to rounds."""
+    if isinstance(of_auto.strategy, ThinLinkConfig):
+        return of_auto
+    of_rounds = state_bytes(has_momentum=True, keeps_old_errors=False, refines=situation.has_adam) * situation.layout.numel
+    return of_auto._replace(memory_bytes=of_auto.memory_bytes + of_rounds, name="auto")
 
 
 def forecast_to_take(situation: ForecastInputs) -> Forecast:

@@ -25,6 +25,7 @@ from disttrain.cli.planning.choice import (
     forecasts,
     forecasts_of_layers,
     not_worth_adding,
+    with_state_of_rounds,
 )
 from disttrain.cli.planning.host import ONE_PROCESS
 from disttrain.cli.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, outline_of
@@ -245,7 +246,7 @@ def _forecast_to_run(loaded: LoadedConfig, situation: ForecastInputs, rows: list
         return rows[0]
     is_named = loaded.origins.get("strategy.name", "default") != "default"
     if isinstance(strategy := loaded.config.strategy, AutoConfig):
-        return forecast_of_auto(situation)
+        return with_state_of_rounds(forecast_of_auto(situation), situation)
     own = (each for each in rows if is_named and each.strategy == strategy)
     return next(own, None) or forecast_to_take(situation)
 

@@ -45,20 +45,21 @@ def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
 def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: ForecastInputs, taken: Forecast) -> MemoryEstimate:
     """Returns the memory that a sharded worker divides among its devices, with the strategy's state.
 
-    Under ``auto``, a worker that is not sharded yet would make rounds on any link.
+    ``auto`` keeps the state of its rounds on any link.
     """
     strategy, num_workers = taken.strategy, len(situation.workers)
+    is_auto = isinstance(loaded.config.strategy, AutoConfig)
     if situation.is_sharded and num_workers > 1:
-        has_no_strategy = strategy is None or isinstance(strategy, DDPConfig)
+        has_no_strategy = not is_auto and (strategy is None or isinstance(strategy, DDPConfig))
     else:
         has_no_strategy = is_plain_fsdp(loaded, num_workers)
     if has_no_strategy:
         return memory
-    if isinstance(strategy, InGroupsConfig) and (situation.is_sharded or not isinstance(loaded.config.strategy, AutoConfig)):
+    if isinstance(strategy, InGroupsConfig) and not is_auto:
         sharded = forecast(strategy.model_copy(update={"group_size": None}), situation._replace(is_sharded=True))
         return memory.with_strategy(taken.title, sharded.memory_bytes)._replace(by_parts=situation.layout.numel)
     if strategy is not None and (situation.is_sharded or isinstance(strategy, LocalUpdatesConfig)):
-        return memory.with_strategy(strategy.name, taken.memory_bytes + memory.kept)
+        return memory.with_strategy(taken.name or strategy.name, taken.memory_bytes + memory.kept)
     return memory.with_strategy("rounds", state_bytes(True, False, situation.has_adam) * situation.layout.numel + memory.kept)
 
 

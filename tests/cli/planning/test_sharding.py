@@ -56,7 +56,7 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
     ("link", "name", "of_auto"),
     [
         ("100gbit", "ddp_cast", "gradients in every step"),
-        ("2mbit", "quantized", "gradients in 2"),
+        ("2mbit", "quantized", "gradients in 4"),
         ("20kbit", "auto", "thin_link"),
     ],
 )
@@ -99,3 +99,16 @@ def test_a_process_that_sends_its_own_shards_keeps_no_copy_of_the_weights(capsys
 
 def test_under_ddp_the_devices_of_all_hosts_share_one_model(capsys):
     assert memory_on_a_device(capsys, "ddp") == pytest.approx({"weights": 4 / 8}, rel=0.02)
+
+
+@pytest.mark.parametrize("sharding", ["none", "fsdp"])
+def test_autos_memory_has_the_state_of_its_rounds_even_where_it_takes_gradients(capsys, sharding):
+    def fits(name):
+        settings = [*LARGE[:-1], f"strategy.name={name}", f"training.sharding={sharding}"]
+        plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, "26GB", 1)
+        said = " ".join(capsys.readouterr().out.split())
+        assert "auto would take gradients" in said
+        return "yes:" in said
+
+    assert fits("quantized")
+    assert not fits("auto")

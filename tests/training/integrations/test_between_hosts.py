@@ -136,6 +136,16 @@ def test_other_hosts_adopt_the_feedback_of_groups(launched, config, tmp_path, ho
     assert records(tmp_path / "halves", "loss") == expected
 
 
+@slow
+@pytest.mark.parametrize("more", [(), (SHARDED,)], ids=["whole", "sharded"])
+def test_four_bits_resume_with_any_hosts(launched, config, tmp_path, more):
+    settings = ("strategy={name: quantized}", *EQUAL, *more)
+    succeed(launched(4, in_turn, config, tmp_path, [("straight", *settings), ("halves", *settings, STOP)], (2, 2)))
+    succeed(launched(3, in_turn, config, tmp_path, [("halves", *settings, RESUME)], (1, 1, 1)))
+    assert records(tmp_path / "halves", "loss") == pytest.approx(records(tmp_path / "straight", "loss"), rel=0.01)
+    assert "begins anew" not in console(tmp_path / "halves")
+
+
 @pytest.mark.parametrize(
     ("hosts", "strategy", "optimizer"),
     [
@@ -236,7 +246,7 @@ def trainers_in_turn(folder, shards, optimizer, settings):
     words, digests = said(), []
     for checkpoint in (None, str(folder / "checkpoint-5")):
         each = trainer(folder, fsdp=shards, max_grad_norm=0.25, eval_strategy="steps", eval_steps=4)
-        exchange = disttrain.attach(each, optimizer, "econtrol", **settings)
+        exchange = disttrain.attach(each, optimizer, **{"strategy": "econtrol"} | settings)
         each.train(resume_from_checkpoint=checkpoint)
         assert is_sharded(each.model.lm_head.weight) == shards
         digests.append(digest(each.model))
@@ -247,8 +257,12 @@ def trainers_in_turn(folder, shards, optimizer, settings):
 @pytest.mark.new_processes
 @pytest.mark.parametrize(
     ("optimizer", "settings"),
-    [(None, {}), pytest.param(COSMOSConfig(rank=4), {"delay": 1, "delay_after": 2}, marks=slow)],
-    ids=["adamw", "late"],
+    [
+        (None, {}),
+        pytest.param(COSMOSConfig(rank=4), {"delay": 1, "delay_after": 2}, marks=slow),
+        pytest.param(None, {"strategy": "quantized", "bits": 2}, marks=slow),
+    ],
+    ids=["adamw", "late", "quantized"],
 )
 def test_a_sharded_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwise(launched, tmp_path, optimizer, settings):
     found = launched(4, trainers_in_turn, tmp_path, True, optimizer, settings)
@@ -259,7 +273,8 @@ def test_a_sharded_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwis
 
 @slow
 def test_a_trainer_logs_the_same_with_ddp_and_with_sharding(launched, tmp_path):
-    whole, shards = (launched(4, trainers_in_turn, tmp_path / str(each), each, None, {})[0] for each in (False, True))
+    settings = {"strategy": "quantized"}
+    whole, shards = (launched(4, trainers_in_turn, tmp_path / str(each), each, None, settings)[0] for each in (False, True))
     assert whole[0][0] == whole[0][1]
     assert "inside each host of 2 workers" in whole[3]
     torch.testing.assert_close(shards[1], whole[1], rtol=0.05, atol=0)
