@@ -231,7 +231,7 @@ class CompressedMean:
             unit,
             old=old,
             keys=self._keys(units, g.device),
-            into=g if may_overwrite and g.shape[1] == 1 else _place_in(into, units),
+            into=g if into is None and may_overwrite and g.shape[1] == 1 else _place_in(into, units),
             is_usual=self._are_usual(units, g),
         )
         if is_weight_known and self._fuses(unit):

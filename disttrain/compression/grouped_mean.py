@@ -11,6 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from disttrain.compression.base import is_built_in
 from disttrain.compression.by_parts import ByParts
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.feedback_states import States, is_expendable
@@ -100,7 +101,10 @@ class GroupedMean:
         else:
             means, finite, _ = mean.exchange_plainly(lane, units, vectors)
         self._finite[place][units[0].name] = finite
-        return means if scale is None else [each.mul_(scale) for each in means]
+        if scale is None:
+            return means
+        may_be_states = not is_built_in(mean.feedback)
+        return [each * scale if may_be_states else each.mul_(scale) for each in means]
 
     def was_finite(self) -> Tensor:
         """Returns whether the step's gradients were finite in all parts. All processes must call it after the last message."""

@@ -132,7 +132,8 @@ class ShardedSite(ShardedBase):
     def _new_late_sending(self) -> LateSending:
         assert self._shards is not None, "a leader that relays uses no nccl"
         last_in_block = {block: self._model.trained[name] for name, block in self._shards.blocks.items()}
-        return LateSending(self.strategy, list(last_in_block), list(last_in_block.values()), self._its_hooks)
+        trained = [each for each in last_in_block.values() if each.requires_grad]
+        return LateSending(self.strategy, list(last_in_block), trained, self._its_hooks)
 
     def _hash(self) -> str:
         return f"hash {sha256_of(dict(self._model.parameters))[:16]}"

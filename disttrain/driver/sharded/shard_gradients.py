@@ -120,7 +120,10 @@ class BackwardGradients(ShardGradients):
             undo.callback(root.register_forward_hook(UncopiedHook(uncompiled(self._after_forward))).remove)
         after_reduction = WeakMethod(self._after_reduction)  # Python's collector cannot see a cycle through a tensor's hooks
         for name, parameter in self._parameters.items():
+            is_trained = parameter.requires_grad  # a loop may have frozen it for a while, and torch would then refuse the hook
+            parameter.requires_grad_(True)
             undo.callback(parameter.register_post_accumulate_grad_hook(partial(_call, after_reduction, name)).remove)
+            parameter.requires_grad_(is_trained)
 
     @property
     def are_means(self) -> bool:

@@ -12,9 +12,10 @@ from disttrain.worlds.world import World
 
 
 def fingerprint(optimizer: Optimizer) -> int:
-    """Returns a hash of an optimizer's class and of the shapes in its state. States can be copied only if hashes match."""
+    """Returns a hash of an optimizer's class and of the layout of its state. States can be copied only if hashes match."""
+    keys = [sorted(optimizer.state.get(parameter, {})) for group in optimizer.param_groups for parameter in group["params"]]
     shapes = [(tuple(each.shape), str(each.dtype)) for each in _states(optimizer)]
-    return zlib.crc32(repr((type(optimizer).__name__, shapes)).encode())
+    return zlib.crc32(repr((type(optimizer).__name__, keys, shapes)).encode())
 
 
 def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:

@@ -314,8 +314,11 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
         if self.gradients_due and self.shards is None:
             hashes = self.x.view(torch.int32).sum(1, dtype=torch.int32).tolist()
         else:
-            hashes = [optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0] * len(self.x)
+            hashes = [self._optimizers_fingerprint()] * len(self.x)
         return torch.tensor([report._replace(fingerprint=each) for each in hashes], device=CPU)
+
+    def _optimizers_fingerprint(self) -> int:
+        return optimizers.fingerprint(self._optimizers[0]) if self._optimizers else 0
 
     def _timing(self, measures: Measures) -> Timing:
         times = measures.step, measures.exchange, measures.latency
@@ -357,6 +360,8 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
             self._may_delay = False
             self._allow_compression(self._may_compress)
             chosen = self._decide(self._estimates.link)
+        if isinstance(chosen, Gradients) and before == ExchangeMode.ROUNDS and not self._are_optimizers_alike():
+            return
         if isinstance(chosen, Gradients):
             with self.part.live():
                 self._begin_gradients(chosen)
@@ -367,8 +372,13 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
             self._announce("has chosen" if before == ExchangeMode.UNDECIDED else "changes to")
 
     def _have_all_room_for_the_delay(self) -> bool:
-        own = torch.full((len(self.x), 1), int(has_room_for_the_delay(self.x)), device=CPU)
-        return bool(self.lane.gather(own).all())
+        is_short = self.world.site.any(not has_room_for_the_delay(self.x if self.shards is None else self.shards.x))
+        return not self.lane.gather(torch.full((len(self.x), 1), int(is_short), device=CPU)).any()
+
+    def _are_optimizers_alike(self) -> bool:
+        """The reports are some rounds old, and a parameter that one worker has used since then may have state only there."""
+        own = torch.full((len(self.x), 1), self._optimizers_fingerprint(), device=CPU)
+        return len(self.lane.gather(own).unique()) == 1
 
     def _probe(self) -> LinkSpeed:
         load = self._estimates.load
@@ -581,7 +591,7 @@ class AutoConfig(StrategyConfig):
     """Average gradients in 16, 4 or 2 bits, and perhaps a step late, if the link is too slow for exact ones. That needs up to 2
     more bytes for each parameter, and 12 with the delay. false: make rounds there."""
     find_unused_parameters: bool = False
-    """Set this if some parameters get no gradient in some steps. It matters only while gradients are averaged."""
+    """Set this if some parameters get no gradient in some steps. It matters only while whole models average gradients."""
     offload: bool | None = None
     """Keep the state of the rounds in the host's memory, and compress there. It saves 18 to 26 bytes of GPU memory for each
     parameter. null: if the GPU would be short of memory. Hosts may differ in it."""

@@ -11,6 +11,7 @@ from disttrain.core.parameters import shard_of
 from disttrain.optim import AdamWConfig, COSMOSConfig
 from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import LinkSpeed
+from disttrain.strategies.auto.optimizers import fingerprint
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from tests.optim.sharded_modules import mesh_of
 from tests.training.host_runs import EQUAL, RESUME, SHARDED, config as config, console, distance, in_turn, records, succeed
@@ -77,7 +78,7 @@ def straight_and_resumed(world, way, optimizer):
     straight = loop.train(range(22, 26))
     sent = loop.exchange.traffic.wire_bytes - before
     assert loop.way is way
-    assert loop.model.layers[2].weight.grad is None
+    assert torch.equal(straight[-64 * 65 :], chosen[-64 * 65 :]), "weight decay leaves the unused layer alone"
     loop.exchange.finish()
 
     again = Loop(world.rank, BUDGETS[way], optimizer)
@@ -133,6 +134,32 @@ def test_hosts_change_between_gradients_the_delay_and_rounds(workers):
     assert [way for way, _ in first] == [Gradients.FOUR_BITS, Gradients.LATE, None, Gradients.FOUR_BITS]
     are_equal = [torch.equal(ours, theirs) for (_, ours), (_, theirs) in zip(first, other_host, strict=True)]
     assert are_equal == [True, True, False, True]
+
+
+def frozen_for_a_while(world):
+    loop = Loop(world.rank, BUDGETS[Gradients.FOUR_BITS])
+    first_layer = loop.model.layers[0].requires_grad_(False)
+    frozen = loop.train(range(6))
+    first_layer.requires_grad_(True)
+    return frozen, loop.train(range(6, 8)), weights_of(loop.exchange.finish())
+
+
+@slow
+def test_a_layer_may_be_frozen_while_auto_chooses(workers):
+    (frozen, trained, _), _, (_, of_the_other_host, _), _ = workers(4, frozen_for_a_while)
+    assert not torch.equal(frozen[:64], trained[:64])
+    assert torch.equal(trained, of_the_other_host)
+
+
+def test_optimizers_with_states_for_other_parameters_are_not_alike():
+    def after_training(number):
+        layers = Layers().layers
+        optimizer = torch.optim.AdamW(layers.parameters())
+        layers[number](torch.ones(64)).sum().backward()
+        optimizer.step()
+        return fingerprint(optimizer)
+
+    assert after_training(0) == after_training(0) != after_training(1)
 
 
 def with_uneven_ends(world):
