@@ -36,7 +36,7 @@ NOTES = """
   for rounds and gossip.
 - **DeepSpeed and FSDP1** are refused: take FSDP2.
 - **`auto`** is `thin_link` with rounds that fit the link. From about 2 bits on it averages gradients instead, but not in elastic
-  or sharded runs.
+  runs, or between unequal sharded hosts.
 - **Federated algorithms** are not strategies. They run [from a config](federated.md) or
   [by `federate`](federated.md#your-own-model), between real sites or simulated, and not under `Run` or `attach`.
 """
