@@ -6,6 +6,9 @@ is not usual. All workers then leave that parameter's states as they are, as the
 
 Each worker has a limit for the norm of each parameter's gradient. A gradient of zeros, as of an unused parameter, leaves it
 unchanged. The first other one sets it, and so counts as usual at any size below :data:`LARGEST_NORM`.
+
+In ordinary training, a parameter with a small gradient now and then has one of twenty times its norm. No loop clips that. So a
+parameter may exceed its limit by up to :data:`LEEWAY`, while it stays below the recent norm of all parameters together.
 """
 
 from collections.abc import Sequence
@@ -20,6 +23,7 @@ NORM_LIMIT = "norm_limit"
 """The name of the state."""
 SPIKE_FACTOR = 10.0
 """The limit is this multiple of the recent norms."""
+LEEWAY = 10.0
 FASTEST_FALL, FASTEST_RISE = 0.9, 2.0
 """The factors by which a limit can change in a step. Gradients that grow a thousandfold for good are usual after seven steps."""
 LARGEST_NORM = 1e15
@@ -33,15 +37,24 @@ class SpikeGuard:
         self.limits = like.new_zeros(rows, len(layout.units))
         self._columns = {unit.name: column for column, unit in enumerate(layout.units)}
         self._norms: dict[str, Tensor] = {}
+        self._widened: tuple[int, Tensor] | None = None  # a version of the limits, and those with their leeway
 
     def are_usual(self, units: Sequence[Unit], gradients: Tensor) -> Tensor:
         """Returns booleans ``[c, L]`` for the ``gradients [c, L, d]`` of c parameters, without waiting for a GPU."""
         norms = torch.linalg.vector_norm(gradients, dim=-1, dtype=self.limits.dtype)
         self._norms.update(zip([unit.name for unit in units], norms, strict=True))
-        own = [self.limits[:, self._columns[unit.name]] for unit in units]
+        widened = self._with_leeway()
+        own = [widened[:, self._columns[unit.name]] for unit in units]
         limits = own[0][None] if len(own) == 1 else torch.stack(own)
-        are_usual: Tensor = norms <= _or_largest(limits)  # which is false for NaN
+        are_usual: Tensor = norms <= limits  # which is false for NaN
         return are_usual
+
+    def _with_leeway(self) -> Tensor:
+        """Only :meth:`advance` keeps the result. During a step, a GPU's other streams would not wait for it."""
+        if self._widened is not None and self._widened[0] == self.limits._version:  # a restored state has another version
+            return self._widened[1]
+        of_all = torch.linalg.vector_norm(self.limits, dim=1, keepdim=True) / SPIKE_FACTOR
+        return _or_largest(of_all.clamp(self.limits, LEEWAY * self.limits)).clamp_(max=LARGEST_NORM)
 
     def advance(self) -> None:
         """Lets the limits follow the gradients of a finite step."""
@@ -53,6 +66,7 @@ class SpikeGuard:
         lowest = FASTEST_FALL * self.limits
         highest = (FASTEST_RISE * _or_largest(self.limits)).clamp_(max=LARGEST_NORM)
         torch.where(norms > 0, (SPIKE_FACTOR * norms).clamp_(lowest, highest), self.limits, out=self.limits)
+        self._widened = self.limits._version, self._with_leeway()
 
 
 def _or_largest(limits: Tensor) -> Tensor:

@@ -147,3 +147,18 @@ def test_without_a_spike_the_guard_changes_nothing(rule, monkeypatch):
     guarded = means()
     monkeypatch.setattr(spikes, "_or_largest", lambda limits: torch.full_like(limits, torch.inf))
     assert torch.equal(guarded, means())
+
+
+@pytest.mark.parametrize(
+    ("place", "factor", "is_kept"), [(3, 12, True), (3, 30, False), (0, 12, False)], ids=["small", "small, far more", "large"]
+)
+def test_a_parameter_may_exceed_its_limit_while_it_stays_below_the_norm_of_all(place, factor, is_kept):
+    """The last parameter has a fourteenth of that norm."""
+    strategy, g = strategy_of("ef14"), gradient(0)
+    unit = strategy.layout.units[place]
+    unit.flat(g).copy_(unit.flat(g).sign())
+    step(strategy, g)
+    before = unit.flat(strategy.local["error"]).clone()
+    unit.flat(g).mul_(factor * 1.001)
+    step(strategy, g)
+    assert torch.equal(unit.flat(strategy.local["error"]), before) != is_kept
