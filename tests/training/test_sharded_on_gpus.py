@@ -57,7 +57,7 @@ def test_exchanges_between_hosts_stay_off_nccl(launched, tmp_path, strategy):
 
 @pytest.mark.parametrize("link", ["100mbit", "100kbit"], ids=["exact", "late"])
 def test_autos_gradients_cross_hosts_by_nccl_in_the_loops_order(launched, tmp_path, link):
-    runs = [("run", SHARDED, GPU, *SHORT, *COSMOS, AUTO, f"strategy.link={link}", "training.steps=7")]
+    runs = [("run", SHARDED, GPU, "training.steps=7", *SHORT[1:], *COSMOS, AUTO.replace("10kbit", link))]
     messages = launched(4, on_gpus, write_config(tmp_path), tmp_path, runs, (2, 2))
     assert {each.thread for own in messages for each in own} == {"MainThread"}
     for peers in ((0, 2), (1, 3)):

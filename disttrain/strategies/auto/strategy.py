@@ -14,6 +14,7 @@ Workers that change from rounds to gradients take the mean of their models, and 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from enum import IntEnum
+from functools import cached_property
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import torch
@@ -143,9 +144,7 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
         may_average = self.context.may_average_gradients or self.shards is not None
         self.averages_gradients = may_average and not world.elastic and world.size > 1
         super().begin(x, layout, world, seed)
-        self._peers: Lane = self.lane  # the processes whose weights and optimizer states correspond to this one's
         if self.shards is not None:
-            self._peers = self.shards.world.lane("changes", in_step=True)
             self.context.find_unused_parameters = True  # FSDP allows them, and so do rounds
         self._reporter = Reporter(self.context.step_timer)
         cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else None
@@ -154,6 +153,17 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
         self._take(self._estimates.way)
         if self._is_alone:
             self._update_choice(mode=ExchangeMode.GRADIENTS, probe_at=0, workers=1)
+
+    @property
+    def _peers(self) -> Lane:
+        """The processes whose weights and optimizer states correspond to this one's."""
+        return self.lane if self.shards is None else self._lane_of_shards
+
+    @cached_property
+    def _lane_of_shards(self) -> Lane:
+        """All processes first need it in the same step. A run that makes only rounds saves its memory."""
+        assert self.shards is not None
+        return self.shards.world.lane("changes", in_step=True)
 
     def _allow_compression(self, is_allowed: bool) -> None:
         hosts, load = self.world.hosts, self._estimates.load._replace(compressed_bytes={})

@@ -101,7 +101,7 @@ def as_an_earlier_release(*arguments):
 
 
 @slow
-@pytest.mark.parametrize(("hosts", "more"), [((2, 2), ()), ((1, 1, 1), (SHARDED,))], ids=["groups", "two phases"])
+@pytest.mark.parametrize(("hosts", "more"), [((2, 2), ()), ((2, 1, 1), (SHARDED,))], ids=["groups", "two phases"])
 def test_a_run_that_began_with_another_layout_keeps_it(launched, config, tmp_path, hosts, more):
     settings = ("strategy={name: compressed}", *EQUAL, *more)
     runs = [("straight", *settings), ("halves", *settings, STOP)]
