@@ -11,7 +11,8 @@ real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
 
 With gradients in few bits and DDP's own recipe, on a link that carries them:
 
-quantized    The share of that strategy with 4 bits and with 2.
+quantized    The share of that strategy with its 4 bits.
+compact      The same with 2 bits, whose error is kept in four.
 gradients    With an error in float32: the share with 2 bits, with 2 bits a step late, and with 1 bit.
 econtrol     The same for that strategy, at its defaults.
 ef21         The same for that one.

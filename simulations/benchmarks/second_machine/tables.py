@@ -12,7 +12,6 @@ from simulations.benchmarks.second_machine import methods, speeds
 from simulations.benchmarks.second_machine.methods import (
     GRADIENTS,
     LAYERS,
-    QUANTIZED,
     RIVALS,
     THIN,
     THINNEST,
@@ -144,7 +143,8 @@ TABLES = {
     "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
     "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
     "gradients": Table(CASES, of_gradients(GRADIENTS)),
-    "quantized": Table(CASES, of_gradients(QUANTIZED)),
+    "quantized": Table(CASES, of_gradients({"4 bits": "name=quantized"})),
+    "compact": Table([*CASES[:2], *CASES[3:5]], of_gradients({"`quantized bits=2`": "name=quantized bits=2"})),
     "econtrol": Table([CASES[0], *CASES[3:]], of_gradients({"`econtrol`": "name=econtrol"})),
     "ef21": Table(CASES[:1], of_gradients({"`ef21`": "name=ef21"})),
     "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),
