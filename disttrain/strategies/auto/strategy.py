@@ -388,7 +388,8 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
     def _are_optimizers_alike(self) -> bool:
         """The reports are some rounds old, and a parameter that one worker has used since then may have state only there."""
         own = torch.full((len(self.x), 1), self._optimizers_fingerprint(), device=CPU)
-        return len(self.lane.gather(own).unique()) == 1
+        everybodys = self.lane.gather(own)
+        return bool(everybodys.amin() == everybodys.amax())
 
     def _probe(self) -> LinkSpeed:
         load = self._estimates.load
