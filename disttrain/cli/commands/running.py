@@ -101,7 +101,8 @@ def stop(line: Annotated[str, Parameter(name="LINE")], /) -> int:
     """Ask all sites of an elastic run to save and stop, wait for them, and say at which step they did. Works from any host.
 
     The run can be continued from any site's checkpoint, with a new line. A federated run ends for good. The exit code is 1 if no
-    site answers. The request then stays, for sites that are starting, asleep or cut off.
+    site answers. The request then stays, for sites that are starting, asleep or cut off. It is also 1 if the first host has died
+    with its hub, because another host may continue the run.
 
     Args:
         line: The line by which the run is joined, or env:NAME or @FILE that holds it. For a private run, the owner's.

@@ -54,7 +54,8 @@ def _check_that_it_has_begun(store: Store) -> None:
 
 def _stop(run_state: RunState) -> Stopped:
     if run_state.is_abandoned:
-        return Stopped("The run's first host has died. If another continues the run, stop it by the line that it has printed.")
+        advice = "If another continues the run, stop it by the line that it has printed."
+        return Stopped(f"The run's first host has died. {advice}", is_over=False)
     if run_state.is_over:
         return Stopped(f"The run is over already: it {_how_it_ended(run_state)}.")
     if _not_ended(run_state):

@@ -86,6 +86,16 @@ def test_a_run_whose_sites_have_all_gone_is_over_afterwards():
     view.close()
 
 
+def test_an_abandoned_run_is_not_over_because_another_host_may_continue_it():
+    run = endless(2, serves_hub=True)
+    view = run.open(QUICK)
+    view.post("abandoned")
+    view.close()
+    outcome = stopped(run)
+    assert outcome.text.startswith("The run's first host has died.")
+    assert not outcome.is_over
+
+
 def test_a_hub_that_ends_with_the_first_site_does_not_hide_the_result():
     run = endless(2, serves_hub=True).start()
 
