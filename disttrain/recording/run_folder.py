@@ -75,6 +75,8 @@ def _plain_number(name: str, value: Any) -> Any:
 
 TRAINERS_RECORDS = "disttrain_logs"
 """The subfolder of a Trainer's output folder in which ``disttrain.attach`` keeps a run's records."""
+FAILURE_REPORTS = "failure.rank*.json"
+"""The pattern of the files in which workers say why they have failed."""
 
 
 class RunFolder:
@@ -92,7 +94,10 @@ class RunFolder:
         self.timelines = path / "timelines"
 
     def claim(self, resume: bool) -> None:
-        """Creates the folder. Raises a UserError if it is not writable, or holds a run that this one would overwrite."""
+        """Creates the folder, and deletes the failure reports of an earlier start, which a launcher such as torchrun leaves.
+
+        Raises a UserError if the folder is not writable, or holds a run that this one would overwrite.
+        """
         try:
             if any(each.exists() for each in (self.config, self.metrics, self.checkpoints)) and not resume:
                 how = "continue it" if self.holds_checkpoints() else "it has no checkpoint, so start it anew"
@@ -105,6 +110,8 @@ class RunFolder:
             trial = self.path / f".writable-{secrets.token_hex(4)}"  # hosts that share the folder may try at once
             write_atomically(trial, "")  # the folder of an earlier run need not be writable
             trial.unlink()
+            for report in self.path.glob(FAILURE_REPORTS):
+                report.unlink(missing_ok=True)
         except OSError as error:
             raise UserError(f"run.directory={self.path} cannot be used: {error.strerror}; name another directory") from None
 

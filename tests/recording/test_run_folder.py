@@ -76,6 +76,17 @@ def test_a_damaged_summary_does_not_keep_a_run_from_going_on(tmp_path, summary):
     folder.claim(resume=True)
 
 
+def test_a_restart_deletes_the_failure_reports_of_the_earlier_start_and_a_refused_one_keeps_them(tmp_path):
+    folder = RunFolder(tmp_path)
+    for name in ("config.yaml", "failure.rank0.json", "failure.rank12.json", "failure.json"):
+        (tmp_path / name).write_text("{}")
+    with pytest.raises(UserError, match="holds a run already"):
+        folder.claim(resume=False)
+    assert len(list(tmp_path.glob("failure*"))) == 3
+    folder.claim(resume=True)
+    assert [path.name for path in tmp_path.glob("failure*")] == ["failure.json"]
+
+
 def test_hosts_that_share_a_folder_may_claim_it_at_once(tmp_path):
     with ThreadPoolExecutor(4) as hosts:
         list(hosts.map(RunFolder(tmp_path).claim, [True] * 200))

@@ -28,7 +28,7 @@ from typing import Any, Protocol
 from disttrain.cli.launch.log_relay import WarningRelay, say
 from disttrain.core.log import logger, write_line
 from disttrain.recording.commands import resuming_options
-from disttrain.recording.run_folder import RunFolder, read_object
+from disttrain.recording.run_folder import FAILURE_REPORTS, RunFolder, read_object
 from disttrain.worlds.process.key_value_stores import serve_store
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.worlds.process.shutdown import DONE, FAILED, RESCUING, STOPPED, USERS_MISTAKE, StopRequest, stop_with_parent
@@ -268,7 +268,7 @@ def ending_by_signal(name: str, folder: Path, started: float) -> Ending:
 
 def delete_failure_reports(folder: Path) -> None:
     """Deletes the failure reports and rescue markers that workers have left in the run folder."""
-    for report in (*folder.glob("failure.rank*.json"), *folder.glob(f"{RESCUING}*")):
+    for report in (*folder.glob(FAILURE_REPORTS), *folder.glob(f"{RESCUING}*")):
         report.unlink()
 
 
@@ -278,7 +278,7 @@ def _is_rescuing(folder: Path) -> bool:
 
 
 def _reports(folder: Path) -> dict[int, dict[str, str]]:
-    reports = map(read_object, sorted(folder.glob("failure.rank*.json")))
+    reports = map(read_object, sorted(folder.glob(FAILURE_REPORTS)))
     return {report["rank"]: report for report in reports if report.keys() >= {"rank", "kind", "reason"}}
 
 
