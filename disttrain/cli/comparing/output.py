@@ -17,7 +17,7 @@ from disttrain.core.versions import COMPARISON
 from disttrain.recording.display import Display, readable_bytes, readable_seconds
 from disttrain.recording.report.comparison import TimedCurve, write_comparison_page
 from disttrain.recording.report.page import NOTHING, Headline
-from disttrain.recording.run_folder import to_json, write_atomically
+from disttrain.recording.run_folder import read_object, to_json, write_atomically
 from disttrain.training.config import RunConfig, difference, dump
 from disttrain.training.config.schema import RunFolderConfig
 
@@ -73,6 +73,8 @@ class ComparisonOutput:
 
     def _write_rows(self) -> None:
         (self._folder / ROWS).mkdir(exist_ok=True)
+        for path in self._earlier_row_files():
+            path.unlink()
         taken: set[str] = set()
         for number, row in enumerate(self._results.rows):
             if row.rate_factor is None:
@@ -83,6 +85,16 @@ class ComparisonOutput:
             config = self._study.trainings[row.name].config_at(row.rate_factor)
             row.config = str(self._folder / ROWS / f"{name}.yaml")
             write_atomically(Path(row.config), dump(config.model_copy(update={"run": RunFolderConfig(name=name)})))
+
+    def _earlier_row_files(self) -> list[Path]:
+        """Returns the rows' configs that the folder's last comparison has written, except those that were edited since."""
+        summary = self._folder / SUMMARY
+        rows = read_object(summary).get("rows")
+        if not isinstance(rows, list):
+            return []
+        names = {Path(str(row["config"])).name for row in rows if isinstance(row, dict) and row.get("config")}
+        files = [path for path in (self._folder / ROWS).glob("*.yaml") if path.name in names and path.is_file()]
+        return [path for path in files if path.stat().st_mtime_ns <= summary.stat().st_mtime_ns]
 
     def _config_of_winner(self, winner: RowResult) -> RunConfig:
         """Returns the user's whole run with the winner's settings. It is a new run, which resumes nothing."""

@@ -1,6 +1,7 @@
 """`disttrain compare` as a user sees it: its table is that of `disttrain simulate`, and its winner trains."""
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -139,6 +140,18 @@ def test_a_bug_in_the_users_model_ends_the_command_and_its_traceback_is_kept(com
     assert result.code == 1
     assert re.search(r"does not train: RuntimeError: .*See runs/digits-compare/trainings.log", result.messages)
     assert Path("runs/digits-compare").is_dir()
+
+
+def test_another_comparison_in_the_folder_removes_the_earlier_rows_but_no_file_of_the_user(compared):
+    options = "--keep-rate", "--steps", "4", "--output", "out", *GIVEN
+    compared("--row", "adamw", "--row", "ef21", *options)
+    rows = Path("out/rows")
+    (rows / "mine.yaml").write_text((rows / "ef21.yaml").read_text())
+    os.utime(rows / "mine.yaml", (0, 0))
+    edited_at = Path("out/comparison.json").stat().st_mtime + 1
+    os.utime(rows / "adamw.yaml", (edited_at, edited_at))
+    assert compared("--row", "ddp", "optimizer.lr=0.1", *options).code == 0
+    assert {path.stem for path in rows.iterdir()} == {"alone", "ddp", "mine", "adamw"}
 
 
 def test_json_is_all_that_is_printed(compared):
