@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import signal
 import time
 from datetime import timedelta
 from threading import Thread
@@ -21,6 +22,7 @@ from disttrain.worlds.process import waiting
 from disttrain.worlds.process.network import Route
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, own_address
+from disttrain.worlds.process.sharding import divide
 from tests.training.small_run import train, write_config
 from tests.waiting import wait_until
 
@@ -140,6 +142,43 @@ def test_a_worker_that_waits_names_the_late_one_and_not_those_that_wait_too(work
     first, second, _ = workers(3, waits_for_the_last)
     for said in (first, second):
         assert said.count(" s for worker 2 on c: slow, stuck, or cut off; it gives up after 30 s") == 1
+
+
+def waits_for_a_sharded_worker(world):
+    leaders = divide(world, ["a", "b", "b"], world.timeout).leaders
+    if leaders is None:
+        return ""
+    with patch.object(waiting, "WARN_AFTER_SECONDS", 1.0), contextlib.redirect_stderr(io.StringIO()) as said:
+        waiting.WaitWatch(leaders, ["a", "b"])
+        if leaders.rank == 1:
+            time.sleep(3)
+        leaders.mean(torch.ones(1, 1))
+    return said.getvalue()
+
+
+def test_a_sharded_worker_is_named_with_all_of_its_processes(workers):
+    assert " s for worker 1 on b (ranks 1, 2): slow, stuck, or cut off" in workers(3, waits_for_a_sharded_worker)[0]
+
+
+def is_frozen_while_it_waits(world):
+    frozen = world.exchange_metadata({"process": os.getpid()})[1]["process"]
+    with patch.object(waiting, "WARN_AFTER_SECONDS", 2.0), contextlib.redirect_stderr(io.StringIO()) as said:
+        waiting.WaitWatch(world, ["a", "b"])
+        world.mean(torch.ones(1, 1))
+        if world.rank == 0:
+            time.sleep(0.3)
+            os.kill(frozen, signal.SIGSTOP)
+            time.sleep(2.5)
+            os.kill(frozen, signal.SIGCONT)
+            time.sleep(0.5)
+        world.mean(torch.ones(1, 1))
+    return said.getvalue()
+
+
+def test_a_worker_that_wakes_from_a_freeze_blames_no_other(workers):
+    said = workers(2, is_frozen_while_it_waits)[1]
+    assert "worker 1 has stood still for " in said
+    assert "has waited" not in said
 
 
 def test_a_worker_that_does_not_start_is_named(monkeypatch, capsys):

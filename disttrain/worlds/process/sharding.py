@@ -11,6 +11,7 @@ from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.network import listen_on
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import launcher_rendezvous
+from disttrain.worlds.process.waiting import LeadersWorld
 from disttrain.worlds.process_groups import new_group
 from disttrain.worlds.site_world import SitePeers
 from disttrain.worlds.world import CPU
@@ -36,7 +37,8 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) ->
     site, leaders = new_group(members[number], timeout), None
     if members[number][0] == everybody.rank:
         group = new_group([ranks[0] for ranks in members], everybody.timeout)
-        leaders = TorchWorld(group, everybody.timeout, device=everybody.device)
+        leaders = LeadersWorld(group, everybody.timeout, device=everybody.device)
+        leaders.processes = members
         leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
     peers = None
     if len(members) > 1 and len({len(ranks) for ranks in members}) == 1:

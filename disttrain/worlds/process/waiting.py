@@ -7,7 +7,7 @@ store. Workers whose counters stand still are not waiting, or cannot reach the s
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from weakref import ref
 
@@ -21,16 +21,48 @@ WARN_AFTER_SECONDS = 10.0
 """The length of a wait after which a worker logs a warning."""
 POLLS = 10
 """The watcher's polls within that time. Once a wait has lasted half of that time, each poll increments the counter."""
+RECENT_POLLS = 3
+"""A counter stands still if it has not changed within this many polls."""
 QUIET_SECONDS = 60.0
 """The same warning is repeated after this time, then after twice as long, and so on: on a thin link, every round may be slow."""
 MOST_NAMED = 4
+FROZEN = "its host was suspended or overloaded, and the others may have given up on it"
+
+
+def _recent_seconds() -> float:
+    return RECENT_POLLS * WARN_AFTER_SECONDS / POLLS
 
 
 def names(ranks: Iterable[int], hosts: Mapping[int, str] | None = None) -> str:
     """Names workers, such as ``worker 1 on b, worker 2 on c``."""
-    named = [f"worker {rank} on {hosts[rank]}" if hosts and rank in hosts else f"worker {rank}" for rank in ranks]
+    return _listed([f"worker {rank} on {hosts[rank]}" if hosts and rank in hosts else f"worker {rank}" for rank in ranks])
+
+
+def _listed(named: Sequence[str]) -> str:
     more = f" and {len(named) - MOST_NAMED} more" if len(named) > MOST_NAMED else ""
     return ", ".join(named[:MOST_NAMED]) + more or "the others"
+
+
+class LeadersWorld(TorchWorld):
+    """The world of sharded workers' leaders. ``processes`` has the ranks of each worker's processes, in the default group."""
+
+    processes: Sequence[Sequence[int]]
+
+
+def _labels(world: TorchWorld, hosts: Iterable[str]) -> list[str]:
+    """Names each worker of a world. Only a sharded worker's leader has a counter, but any of its processes may hold it up."""
+    if not isinstance(world, LeadersWorld):
+        return [f"worker {rank} on {host}" for rank, host in zip(dist.get_process_group_ranks(world.group), hosts, strict=True)]
+    workers = enumerate(zip(hosts, world.processes, strict=True))
+    return [f"worker {number} on {host} ({_ranks_text(ranks)})" for number, (host, ranks) in workers]
+
+
+def _ranks_text(ranks: Sequence[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    if len(ranks) > 2 and ranks[-1] - ranks[0] == len(ranks) - 1:
+        return f"ranks {ranks[0]} to {ranks[-1]}"
+    return f"ranks {', '.join(map(str, ranks))}"
 
 
 class WaitWatch:
@@ -43,7 +75,8 @@ class WaitWatch:
     def __init__(self, world: TorchWorld, hosts: Iterable[str]) -> None:
         self._traffic = ref(world.traffic)
         self._rank = dist.get_rank()
-        self._hosts = dict(zip(dist.get_process_group_ranks(world.group), hosts, strict=True))
+        self._number = world.rank if isinstance(world, LeadersWorld) else self._rank
+        self._labels = dict(zip(dist.get_process_group_ranks(world.group), _labels(world, hosts), strict=True))
         self._limit = "" if world.timeout is None else f"; it gives up after {world.timeout.total_seconds():g} s"
         self._store = PrefixStore("disttrain/waits", default_store())
         self._has_own_connection = False
@@ -55,9 +88,17 @@ class WaitWatch:
         threading.Thread(target=self._watch, name="waiting", daemon=True).start()
 
     def _watch(self) -> None:
+        looked_at = awake_since = time.monotonic()
         while (waited := self._waited()) is not None:
+            now = time.monotonic()
+            if now - looked_at > _recent_seconds():  # this process was frozen, so its wait says nothing about the others
+                awake_since = now
+                if min(waited, now - looked_at) >= WARN_AFTER_SECONDS:
+                    logger.warning(f"worker {self._number} has stood still for {now - looked_at:.0f} s: {FROZEN}")
+            looked_at = now
+            waited = min(waited, now - awake_since)
             if waited >= WARN_AFTER_SECONDS:
-                self._warn(waited)
+                self._warn(waited, now)
             if waited >= WARN_AFTER_SECONDS / 2 and not (self._poller and self._poller.is_alive()):
                 self._poller = threading.Thread(target=self._poll_store, daemon=True)  # it hangs if the first host is cut off
                 self._poller.start()
@@ -74,29 +115,31 @@ class WaitWatch:
                 self._store = self._store.clone()  # type: ignore[attr-defined]
                 self._has_own_connection = True
             self._store.add(str(self._rank), 1)
-            keys = [str(rank) for rank in self._hosts]
+            keys = [str(rank) for rank in self._labels]
             if not self._counters and not self._store.check(keys):
                 for key in keys:
                     self._store.add(key, 0)  # otherwise reading would wait for it
-            for rank, number in zip(self._hosts, self._store.multi_get(keys), strict=True):
+            for rank, number in zip(self._labels, self._store.multi_get(keys), strict=True):
                 if self._counters.setdefault(rank, number) != number:
                     self._counters[rank] = number
                     self._changed_at[rank] = time.monotonic()
 
-    def _reason(self) -> str:
-        lately = time.monotonic() - 3 * WARN_AFTER_SECONDS / POLLS
-        still = [rank for rank in self._hosts if self._changed_at.get(rank, lately) <= lately]
-        if self._rank in still:
-            first = min(rank for rank in self._hosts if rank != self._rank)
-            return f"{names([first], self._hosts)}: the first host does not answer, so the link to it is down or full"
-        if still:
-            return f"{names(still, self._hosts)}: slow, stuck, or cut off"
-        others = [rank for rank in self._hosts if rank != self._rank]
-        return f"{names(others, self._hosts)}: all workers wait, so the network is slow, or they make different exchanges"
+    def _names(self, ranks: Iterable[int]) -> str:
+        return _listed([self._labels[rank] for rank in ranks])
 
-    def _warn(self, waited: float) -> None:
-        reason, now = self._reason(), time.monotonic()
+    def _reason(self, now: float) -> str:
+        lately = now - _recent_seconds()
+        still = [rank for rank in self._labels if self._changed_at.get(rank, lately) <= lately]
+        others = [rank for rank in self._labels if rank != self._rank]
+        if self._rank in still:
+            return f"{self._names([min(others)])}: the first host does not answer, so the link to it is down or full"
+        if still:
+            return f"{self._names(still)}: slow, stuck, or cut off"
+        return f"{self._names(others)}: all workers wait, so the network is slow, or they make different exchanges"
+
+    def _warn(self, waited: float, now: float) -> None:
+        reason = self._reason(now)
         if now >= self._quiet_until.get(reason, now):
-            logger.warning(f"worker {self._rank} has waited {waited:.0f} s for {reason}{self._limit}")
+            logger.warning(f"worker {self._number} has waited {waited:.0f} s for {reason}{self._limit}")
             self._quiet_until[reason] = now + QUIET_SECONDS * 2 ** self._times_warned[reason]
             self._times_warned[reason] += 1
