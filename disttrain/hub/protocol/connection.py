@@ -13,6 +13,7 @@ from disttrain.core.log import logger
 from disttrain.hub.protocol.clock import Clock
 from disttrain.hub.protocol.polling import PollSchedule
 from disttrain.hub.store.base import SERIES, Damaged, Gone, NobodyListens, Refused, Store, StoreError, Unreachable
+from disttrain.hub.store.numbering import first_missing
 
 T = TypeVar("T")
 Condition = Callable[[], Any]
@@ -196,18 +197,7 @@ class Connection:
         """Returns the number after the last object below ``prefix``, at least ``start``. Only a hub's series may have gaps."""
         if (last := self.last(prefix)) is not None:
             return max(start, last + 1)
-        taken, stride = start - 1, 1
-        while self.get(f"{prefix}{taken + stride}") is not None:
-            taken += stride
-            stride *= 2
-        free = taken + stride
-        while free - taken > 1:
-            middle = (taken + free) // 2
-            if self.get(f"{prefix}{middle}") is None:
-                free = middle
-            else:
-                taken = middle
-        return free
+        return first_missing(lambda number: self.get(f"{prefix}{number}") is not None, start)
 
     def spawn(self, work: Callable[..., Any], *arguments: Any) -> None:
         """Runs ``work`` in a daemon thread, and wakes all waiting threads when it ends. An error gives up the connection."""

@@ -2,8 +2,10 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from disttrain.hub.protocol.connection import Cancelled, Condition, Connection
+from disttrain.hub.store.numbering import needless_after
 
 
 def send_heartbeats(
@@ -21,7 +23,11 @@ def send_heartbeats(
     sent = 0
     while not connection.wait_for(is_closed, connection.timeouts.heartbeat):
         if (data := content()) is not None:
+            name = f"{folder}alive/{sender}/{sent}"
             with suppress(Cancelled):
-                connection.create(f"{folder}alive/{sender}/{sent}", data, is_closed)
+                connection.create(name, data, is_closed)
+            if not connection.store.has_series:  # a hub deletes old heartbeats by itself
+                for old in needless_after(connection.folder + name):
+                    connection.spawn(connection.repeat, partial(connection.store.forget, old), is_closed)
             sent += 1
             after_each(sent)

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from disttrain.core.errors import UserError
 from disttrain.hub.protocol import rules, sites
@@ -100,6 +100,12 @@ def _folder_after(failed_attempts: int) -> str:
     return f"again/{failed_attempts - 1}/" if failed_attempts else ""
 
 
+class _HeartbeatCount(NamedTuple):
+    round: int
+    heartbeats: int
+    asked_at: float
+
+
 class RunState:
     """One process's view of a run, which background threads keep up to date.
 
@@ -127,6 +133,7 @@ class RunState:
         self.worker: int | None = None
         self.coordinates = False
         self._site_slots = (0, sites.site_slots(spec, []))  # a cache, with the number of notices that it covers
+        self._heartbeat_counts: dict[int | str, _HeartbeatCount] = {}  # the last one, by sender
         self.notices = Notices()
         self.newest = rules.first_record(spec)
         self.is_far_behind: Callable[[], bool] = lambda: True
@@ -425,7 +432,19 @@ class RunState:
                 self.connection.changed.notify_all()
 
     def count_heartbeats(self, round: int, worker: int | str, known: int = 0) -> int:
-        return self.connection.first_free(f"round/{round}/alive/{worker}/", known)
+        """Returns the number of a worker's heartbeats in a round, and at least ``known``.
+
+        Old heartbeats are deleted (`store/numbering.py`). So the search goes on from the last count only if that is recent.
+        """
+        connection = self.connection
+        now = connection.clock.wall()  # it goes on while a laptop sleeps
+        last = self._heartbeat_counts.get(worker)
+        start = 0
+        if last is not None and last.round == round and 0 <= now - last.asked_at < connection.timeouts.silence:
+            start = last.heartbeats
+        count = connection.first_free(f"round/{round}/alive/{worker}/", start)
+        self._heartbeat_counts[worker] = _HeartbeatCount(round, count, now)
+        return max(known, count)
 
     def is_answered_by(self, workers: Sequence[int]) -> bool:
         """Pings ``workers`` by notices, and returns whether one answers within the time after which it would be lost."""

@@ -36,6 +36,7 @@ from disttrain.hub.store.hub_requests import (
     START_HEADER,
     Declined,
 )
+from disttrain.hub.store.numbering import needless_after
 from disttrain.hub.store.sealing import MAX_SEALED_BYTES
 from disttrain.hub.store.secret import Secret, run_of
 
@@ -235,6 +236,8 @@ class HubServer(web.Server):
         is_new = False
         try:
             is_new = await asyncio.to_thread(self._disk.create, run, name, data, is_of_a_series, share)
+            for old in needless_after(name):  # the sites of a private run may delete nothing themselves
+                await asyncio.to_thread(self._disk.forget, run, old)
             return is_new
         finally:
             for appeared in self._waiting.get((run, name), ()):

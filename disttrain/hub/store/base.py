@@ -152,7 +152,7 @@ class Store(ABC):
         return None
 
     def forget(self, name: str) -> None:  # noqa: B027
-        """Deletes one object that is not the last of a series, or does nothing."""
+        """Deletes one object that is not the last of a series, or does nothing. Without series, its name is then free again."""
 
     def room(self) -> DiskSpace | None:
         """Returns the store's used and free space, or None if it does not report that."""

@@ -103,6 +103,11 @@ class _Obstore(Store):
         with self._calling():
             return sorted(entry["path"] for batch in obstore.list(self._store(), prefix or None) for entry in batch)
 
+    def forget(self, name: str) -> None:
+        check_name(name)
+        with self._calling(), suppress(FileNotFoundError):
+            obstore.delete(self._store(), name)
+
     def close(self) -> None:
         self._closed.set()
 

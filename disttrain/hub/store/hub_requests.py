@@ -22,6 +22,8 @@ request                       token of   answer
 In a private run, the run's token is the owner's. Each site has its own, for the requests that `hub/server/access_control.py`
 allows it. There a ``PUT`` may get 409: the object is sealed with an old key.
 
+The ``PUT`` of a heartbeat deletes those of its sender that `numbering.py` calls needless.
+
 Every answer has the random id of the hub's present start in ``START_HEADER``. A client sends the last id for which it has found
 the run complete, and gets 428 if the hub has restarted since. Only a client that sends this header is served series (see
 `base.py`): it gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.

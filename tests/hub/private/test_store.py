@@ -108,6 +108,17 @@ def test_an_invitation_works_only_where_it_was_redeemed(study, monkeypatch, tmp_
     assert study.open(line).site_name == "north"
 
 
+def test_the_hub_deletes_old_heartbeats_for_a_site_that_may_not(study, monkeypatch):
+    monkeypatch.setattr("disttrain.hub.store.numbering.RECENT_HEARTBEATS", 4)
+    north, south = study.begin("north", "south")
+    south.create("round/1/alive/1/1", b"")
+    for number in range(40):
+        north.create(f"round/1/alive/0/{number}", b"")
+    assert len(study.owner.list("round/1/alive/0/")) < 15
+    assert study.owner.list("round/1/alive/1/") == ["round/1/alive/1/1"]
+    assert study.follow(south).count_heartbeats(1, 0) == 40
+
+
 def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):
     north, south = study.begin("north", "south")
     study.owner.create("round/1/mean/0/0", b"before")

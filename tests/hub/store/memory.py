@@ -64,6 +64,11 @@ class MemoryStore(Store):
             for name in self.list(prefix):
                 del self.shared.objects[name]
 
+    def forget(self, name: str) -> None:
+        self._check_open()
+        with self.shared.changed:
+            self.shared.objects.pop(name, None)
+
     def close(self) -> None:
         with self.shared.changed:
             self._closed = True

@@ -43,6 +43,15 @@ def new_run(place, monkeypatch):
         yield start
 
 
+def test_one_object_can_be_deleted_also_twice(new_run):
+    one, other = new_run()
+    for name in ("a/1", "a/10"):
+        one.create(name, b"")
+    for _ in range(2):
+        one.forget("a/1")
+    assert other.list("") == ["a/10"]
+
+
 def test_objects_of_any_allowed_size_and_name_arrive_whole(new_run):
     one, other = new_run()
     assert other.list("") == []
