@@ -61,20 +61,40 @@ def sha256_of_base(module: nn.Module, names: Collection[str]) -> str:
     """Returns the hash of some pretrained parameters, which is computed once; empty if there are none."""
     hashes, key = base_of(module).hashes, frozenset(names)
     if key and key not in hashes:
-        hashes[key] = sha256_of_values({name_without_peft(name): p for name, p in module.named_parameters() if name in key})
+        running_hashes_of_base(module, key)
     return hashes.get(key, "")
+
+
+def running_hashes_of_base(module: nn.Module, names: Collection[str]) -> dict[str, str]:
+    """Returns :func:`running_hashes` of some pretrained parameters, and keeps the last for :func:`sha256_of_base`."""
+    key = frozenset(names)
+    running = running_hashes({name_without_peft(name): p for name, p in module.named_parameters() if name in key})
+    base_of(module).hashes[key] = last_hash(running) if key else ""
+    return running
 
 
 def sha256_of_values(tensors: Mapping[str, Tensor]) -> str:
     """Returns a hash of named tensors that is equal for equal values in bfloat16, float16 and float32."""
+    return last_hash(running_hashes(tensors))
+
+
+def last_hash(running: Mapping[str, str]) -> str:
+    """Returns the hash of all tensors, given their :func:`running_hashes`."""
+    return running[max(running)] if running else hashlib.sha256().hexdigest()
+
+
+def running_hashes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Returns for each name the hash of its tensor and of all that sort before it. So two models show their first difference."""
     digest = hashlib.sha256()
+    running: dict[str, str] = {}
     for name in sorted(tensors):
         tensor = gathered(tensors[name].detach())
         if tensor.dtype in (torch.float16, torch.float32):
             tensor = tensor.bfloat16() if _fits(tensor, torch.bfloat16) else tensor.float()
         digest.update(f"{name}{list(tensor.shape)}".encode())
         digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
-    return digest.hexdigest()
+        running[name] = digest.hexdigest()
+    return running
 
 
 def name_without_peft(name: str) -> str:

@@ -10,7 +10,8 @@ from disttrain.hub.protocol.connection import Connection
 from disttrain.hub.protocol.pieces import Streams
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.training.config import RunConfig
-from disttrain.training.consortium.messages import Call, ModelSpec, SiteOffer, own_folder
+from disttrain.training.consortium.messages import Call, ModelSpec, SiteOffer, own_folder, put_if_it_fits
+from disttrain.training.consortium.model_parts import ModelParts
 from disttrain.training.consortium.run_model import RunModel, built_by_the_owner, empty_vectors, received_model, spec_of
 from disttrain.training.consortium.site_list import SiteList
 
@@ -45,6 +46,9 @@ class Founding:
             return None
         model = built_by_the_owner(self._config, task) if (task := offer.as_task()) else None
         spec = spec_of(offer) if model is None else model.spec
+        parts = self._parts_of_the_sites(spec, metadata) if model is None else model.parts
+        if parts is not None:  # before the spec, upon which sites with another model leave
+            put_if_it_fits(self._connection, "parts", parts, lambda: self._site_list.is_to_stop)
         self._connection.create("model", spec.encode())
         if metadata:
             self._recall_the_names(metadata)
@@ -54,6 +58,14 @@ class Founding:
             layout = ModelLayout.decode(metadata["layout"].encode())
             return RunModel.of_own_code(offer, layout, empty_vectors(layout))
         return model or self._fetch_the_model(spec)
+
+    def _parts_of_the_sites(self, spec: ModelSpec, metadata: Mapping[str, Any]) -> ModelParts | None:
+        """Returns the tensors of the sites' own model, as a site has listed them, or else those in the owner's state."""
+        for worker in self._site_list.fitting(spec):
+            parts = self._site_list.read(ModelParts, worker, "parts")
+            if parts is not None and parts.layout.digest == spec.shapes:
+                return parts
+        return ModelParts(layout=ModelLayout.decode(metadata["layout"].encode())) if "layout" in metadata else None
 
     def _earlier_offer(self, metadata: Mapping[str, Any]) -> SiteOffer | None:
         if "offer" in metadata:

@@ -3,6 +3,7 @@
 The owner writes::
 
     model                 ModelSpec      hashes of the owner's model, with which sites compare theirs
+    parts                 ModelParts     its tensors, for a site with another model. It may be missing
     call/K                Call           K = 0, 1, 2, ...: asks sites for their replies. A round may have several
     round/R/mean/C-TAG/I  bytes          what ``Downlink`` makes of round R
     snapshot/N/head       SnapshotHead   answers notice N, of a site that cannot replay the rounds that it has missed
@@ -12,6 +13,7 @@ The owner writes::
 Worker W writes, for the owner alone::
 
     site/from/W/size          SiteSize       its number of training samples
+    site/from/W/parts         ModelParts     the tensors of a model that the owner cannot build, until the run has ``parts``
     site/from/W/model/I       bytes          if a call asks for it: the first weights of a model that the owner cannot build
     site/from/W/model/layout  ModelLayout    the tensors in these weights, written after them
     site/from/W/metrics/R     SiteMetrics    what its last validation has measured besides the loss
@@ -33,7 +35,7 @@ from disttrain.hub.protocol import pieces
 from disttrain.hub.protocol.connection import Cancelled, Condition, Connection, never
 from disttrain.hub.protocol.messages import Mean, SiteName, WireMessage
 from disttrain.hub.protocol.pieces import Streams
-from disttrain.hub.store.base import Damaged
+from disttrain.hub.store.base import MAX_OBJECT_BYTES, Damaged
 from disttrain.tasks.data.base import ClassificationTask, PairTask, Task, TokenTask
 
 LARGEST_SIZE = 2**22
@@ -81,8 +83,8 @@ class ModelSpec(WireMessage):
     shapes: str
     base: str
 
-    def misfit(self, offer: SiteOffer) -> str:
-        """Returns why a site with this offer cannot take part; empty if it can."""
+    def misfit(self, offer: SiteOffer, difference: str = "") -> str:
+        """Returns why a site with this offer cannot take part; empty if it can. ``difference`` names a tensor that differs."""
         if self.offer.task is None and offer.task is not None:
             return "the sites of this run bring their own model: pass the line to disttrain.federate() in a script"
         if self.offer.task is not None and offer.task is None:
@@ -96,7 +98,8 @@ class ModelSpec(WireMessage):
             what = "frozen weights differ"
             own = "the other sites' pretrained weights. The owner can name a site's own buffers under federated.personal"
         cure = "the owner's model and tokenizer" if offer.task else own
-        return f"this site's model is not the run's: its {what}. Take {cure}"
+        where = f" ({difference})" if difference else ""
+        return f"this site's model is not the run's: its {what}{where}. Take {cure}"
 
 
 class SiteSize(WireMessage):
@@ -160,6 +163,13 @@ def put(connection: Connection, name: str, data: bytes, unless: Condition) -> No
     """Stores a small object. A full hub may never take it, so the attempts end once ``unless`` holds."""
     with suppress(Cancelled):
         connection.create(name, data, unless)
+
+
+def put_if_it_fits(connection: Connection, name: str, message: WireMessage, unless: Condition) -> None:
+    """Stores a message without which the run can do, unless it is too large for one object."""
+    data = message.encode()
+    if len(data) <= MAX_OBJECT_BYTES:
+        put(connection, name, data, unless)
 
 
 def download(streams: Streams, folder: str, size: int, is_of_a_site: bool = False) -> Tensor | None:

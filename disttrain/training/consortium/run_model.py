@@ -1,12 +1,13 @@
 """The run's model as an owner or a site has it: built from the config, or, if the sites have code of their own, sent by one."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
 from torch import nn
 
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.frozen_base import leave_out_frozen
+from disttrain.core.frozen_base import leave_out_frozen, left_out, running_hashes_of_base
 from disttrain.core.log import logger
 from disttrain.core.random import seed_model
 from disttrain.driver.sharded.building import build_sharded, mesh_of
@@ -18,6 +19,7 @@ from disttrain.recording.display import OWN_LOSS
 from disttrain.tasks.data.base import ClassificationTask, Task
 from disttrain.training.config import RunConfig
 from disttrain.training.consortium.messages import ModelSpec, SiteOffer, download, own_folder, put, upload
+from disttrain.training.consortium.model_parts import ModelParts
 from disttrain.training.consortium.site_list import SiteList
 from disttrain.training.simulation.own_data import first_model
 from disttrain.training.simulation.site_data import CorpusData
@@ -28,7 +30,10 @@ from disttrain.worlds.site_group import ShardGroup, SiteGroup
 
 @dataclass(frozen=True)
 class RunModel:
-    """``first`` has the first vectors that all sites share. ``unit`` is what the loss is the mean over."""
+    """``first`` has the first vectors that all sites share. ``unit`` is what the loss is the mean over.
+
+    ``frozen`` has the ``running_hashes`` of the frozen tensors. An owner who has no module lacks them.
+    """
 
     spec: ModelSpec
     file: WeightsFile
@@ -36,12 +41,14 @@ class RunModel:
     name: str
     description: str
     unit: str | None = None
+    frozen: Mapping[str, str] | None = None
 
     @classmethod
     def of_a_config(cls, config: RunConfig, module: nn.Module, layout: ModelLayout, task: Task, unit: str | None) -> "RunModel":
+        frozen = running_hashes_of_base(module, left_out(module))  # before the file, which then needs no pass of its own
         file, first = WeightsFile.of_a_config(module, layout), model_in(vectors_of(module, layout))
         offer = SiteOffer.of(task, layout.common.digest, file.base_hash)
-        return cls(spec_of(offer), file, first, type(module).__name__, config.model.description, unit)
+        return cls(spec_of(offer), file, first, type(module).__name__, config.model.description, unit, frozen)
 
     @classmethod
     def of_own_code(cls, offer: SiteOffer, layout: ModelLayout, first: Vectors, name: str = "the sites' own") -> "RunModel":
@@ -50,6 +57,10 @@ class RunModel:
     @property
     def has_own_code(self) -> bool:
         return self.spec.offer.task is None
+
+    @property
+    def parts(self) -> ModelParts:
+        return ModelParts(layout=self.file.layout.common, frozen=None if self.frozen is None else dict(self.frozen))
 
     @property
     def units_per_sample(self) -> int:

@@ -33,8 +33,10 @@ from disttrain.training.consortium.messages import (
     digest_of,
     own_folder,
     put,
+    put_if_it_fits,
     upload,
 )
+from disttrain.training.consortium.model_parts import ModelParts
 from disttrain.training.consortium.replies import ReplyFormat, SiteReply
 from disttrain.training.consortium.run_model import RunModel, send_first_weights
 from disttrain.training.consortium.run_writer import RunWriter
@@ -96,6 +98,8 @@ class FederatedSite:
         self._follower = follower = Follower(self._run_state, worker, downlink, self._model.first, self._model.spec.offer)
         size = SiteSize(samples=0 if self._site_model.is_private else self._data.size)
         put(self._connection, f"{own_folder(worker)}size", size.encode(), lambda: run_state.is_over)
+        if self._model.has_own_code and self._connection.get("parts") is None:
+            put_if_it_fits(self._connection, f"{own_folder(worker)}parts", self._model.parts, lambda: run_state.is_over)
         follower.start()
         if follower.call is None and not run_state.spec.start:
             logger.info(f"the run begins when {self._section.clients} sites are there")
@@ -144,8 +148,10 @@ class FederatedSite:
     def _check_the_model(self) -> None:
         """Raises a UserError if this site's model is not the run's. Until that is decided, only warns of other models."""
         own, spec = self._model.spec.offer, self._follower.spec
-        if spec is not None and (misfit := spec.misfit(own)):
-            raise UserError(misfit)
+        if spec is not None and spec.misfit(own):
+            parts = self._connection.get("parts")
+            difference = "" if parts is None else self._model.parts.difference_from(ModelParts.decode(parts))
+            raise UserError(spec.misfit(own, difference))
         if spec is None and not self._has_warned_of_others:
             others = [worker for worker, offer in offers_in(self._run_state).items() if offer.model_key != own.model_key]
             if others:

@@ -11,6 +11,7 @@ from hypothesis import given, strategies as st
 
 from disttrain.compression import BlockTopK, Identity, LowBit, RandK, ScaledSign, TopK
 from disttrain.core.errors import UserError
+from disttrain.core.frozen_base import running_hashes
 from disttrain.federated import FederatedConfig
 from disttrain.federated.model_layout import ModelLayout, TensorEntry
 from disttrain.federated.work import Part
@@ -21,6 +22,7 @@ from disttrain.tasks.objectives.base import objectives
 from disttrain.training.config import RunConfig, load_config
 from disttrain.training.consortium import terms
 from disttrain.training.consortium.messages import SiteOffer
+from disttrain.training.consortium.model_parts import ModelParts
 from disttrain.training.consortium.replies import ReplyFormat, SiteReply
 from disttrain.training.consortium.server import Server
 from disttrain.training.consortium.states import States, StateVersion
@@ -176,6 +178,29 @@ def test_a_site_cannot_change_a_fixed_setting_by_replacing_its_section(section):
     assert terms.at_a_site(published, ["model.lora={rank: 4, alpha: 32, dropout: 0.1}"]).model.lora.dropout == 0.1
     with pytest.raises(UserError, match=r"model\.lora\.(rank|alpha) is the same at all sites"):
         terms.at_a_site(published, [section])
+
+
+def parts_of(shapes=(("a", 2), ("b", 3)), frozen=(("x", 1), ("y", 1), ("z", 1)), **layout):
+    shared = tuple(TensorEntry(name=name, shape=(size,)) for name, size in shapes)
+    hashes = running_hashes({name: torch.tensor(value) for name, value in frozen})
+    return ModelParts(layout=ModelLayout(shared=shared, **layout), frozen=hashes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "difference"),
+    [
+        ({}, ""),
+        ({"shapes": [("a", 2), ("b", 4)]}, "b has the shape [4] here, and [3] in the run"),
+        ({"shapes": [("a", 2), ("c", 3)]}, "c is trained only here, and b is trained only in the run"),
+        ({"shapes": [("b", 3), ("a", 2)]}, "b comes before a here, and after it in the run"),
+        ({"statistics": (TensorEntry(name="mean", shape=(2,)),)}, "mean is averaged only here"),
+        ({"dtype_name": "float64"}, "they are float64 here, and float32 in the run"),
+        ({"frozen": [("x", 1), ("y", 2), ("z", 1)]}, "the first is y"),
+        ({"frozen": []}, "x is frozen only in the run"),
+    ],
+)
+def test_the_first_tensor_in_which_two_models_differ_is_named(changes, difference):
+    assert parts_of(**changes).difference_from(ModelParts.decode(parts_of().encode())) == difference
 
 
 def reply_of(**parts):

@@ -138,7 +138,7 @@ def test_a_site_with_another_architecture_is_refused_and_the_run_waits_for_it(si
     owner, wrong = sites.own("federated.algorithm.name=scaffold"), sites.site("east", net=partial(Net, width=5))
     wait_until(lambda: "so far: east" in owner.errors_so_far(), 60)
     others = list(map(sites.site, NAMES[1:]))
-    assert "other shapes or names" in ended(wrong, 2)
+    assert "other shapes or names (blocks.0.0.weight has the shape [5, " in ended(wrong, 2)
     status = json.loads(sites.start("owner", "status", sites.owner.text(), "--json").communicate(60)[0])
     assert (status["invited"], status["step"]) == ([], 0)
     told, *_ = finish(owner, sites.site("east"), *others)
@@ -173,7 +173,7 @@ def test_no_mistake_of_one_site_harms_the_others(sites):
         sites.site("south", net=net, validation=None),
     ]
     wait_until(lambda: len(sites.rounds) == 2, 120)
-    assert "frozen weights differ" in ended(sites.site("west", net=partial(with_frozen_weights, 1)), 2)
+    assert "frozen weights differ (the first is head.bias)" in ended(sites.site("west", net=partial(with_frozen_weights, 1)), 2)
     assert "data has no samples" in ended(sites.site("west", net=net, data=[]), 2)
     assert "one number" in ended(sites.site("west", net=net, loss=nn.CrossEntropyLoss(reduction="none")), 2)
     assert "owner decides" in ended(sites.site("west", "federated.lr=1", net=net), 2)

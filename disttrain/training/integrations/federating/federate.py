@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.errors import UserError, exit_without_traceback, users_mistakes
-from disttrain.core.frozen_base import sha256_of_values
+from disttrain.core.frozen_base import last_hash, running_hashes
 from disttrain.core.log import logger
 from disttrain.core.parameters import sharded_parts, training_mode
 from disttrain.driver.sharded.building import mesh_of, shard
@@ -186,10 +186,10 @@ class _UsersCode:
                 steps = (config.federated.rounds - rounds) * config.federated.local_steps
                 model = private = PrivateSiteModel(self.module, [own], config, group, privacy, steps)
                 hooks.enter_context(private.hooked())
-            offer = SiteOffer.of(
-                None, model.layout.common.digest, self._frozen_hash(model.constant_buffers, config.federated.personal)
-            )
-            return model, RunModel.of_own_code(offer, model.layout, model.first, type(self.module).__name__)
+            frozen = self._frozen_hashes(model.constant_buffers, config.federated.personal)
+            offer = SiteOffer.of(None, model.layout.common.digest, last_hash(frozen))
+            run_model = RunModel.of_own_code(offer, model.layout, model.first, type(self.module).__name__)
+            return model, replace(run_model, frozen=frozen)
 
         overrides = _with_defaults(overrides, ["training.initial_weights=null"])  # the owner has read that file
         with ExitStack() as hooks:
@@ -198,9 +198,9 @@ class _UsersCode:
             logger.info("privacy budget   %s", privacy)
         return ending.has_the_result
 
-    def _frozen_hash(self, buffers: Mapping[str, torch.Tensor], personal: Sequence[str]) -> str:
+    def _frozen_hashes(self, buffers: Mapping[str, torch.Tensor], personal: Sequence[str]) -> dict[str, str]:
         frozen = {name: each for name, each in self.module.named_parameters() if not each.requires_grad}
-        return sha256_of_values({name: each for name, each in {**frozen, **buffers}.items() if not is_among(name, personal)})
+        return running_hashes({name: each for name, each in {**frozen, **buffers}.items() if not is_among(name, personal)})
 
     # --- a simulation ------------------------------------------------------------------------------------------------
 
