@@ -62,8 +62,8 @@ CONFIG = Format("config", 11)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 8)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
-FEDERATED_STATE = Format("federated state", 3)
-"""The state of a federated run's owner or site, and the ``federated.json`` in its folder."""
+FEDERATED_STATE = Format("federated state", 4)
+"""The state of a federated run's owner or site, the ``federated.json`` in its folder, and a site's record of its data."""
 TOKENS = Format("tokens", 2)
 """The manifest of a folder of prepared tokens."""
 PREPARATION = Format("preparation", 2)

@@ -9,10 +9,12 @@ The owner writes::
     snapshot/N/head       SnapshotHead   answers notice N, of a site that cannot replay the rounds that it has missed
     snapshot/N/R/I        bytes          the vectors that sites hold after round R
     result/R/I            bytes          the model after the last round, for sites that come too late for it
+    site/to/W/size        SiteSize       for worker W alone: the size that its site had before, if that was another
 
 Worker W writes, for the owner alone::
 
     site/from/W/size          SiteSize       its number of training samples
+    site/from/W/changes       DataChanges    if its site's data have ever changed
     site/from/W/parts         ModelParts     the tensors of a model that the owner cannot build, until the run has ``parts``
     site/from/W/model/I       bytes          if a call asks for it: the first weights of a model that the owner cannot build
     site/from/W/model/layout  ModelLayout    the tensors in these weights, written after them
@@ -105,6 +107,11 @@ class ModelSpec(WireMessage):
 class SiteSize(WireMessage):
     samples: int = Field(0, ge=0, le=2**40)
     """0 under differential privacy, which hides the number."""
+
+
+class DataChanges(WireMessage):
+    count: int = Field(0, ge=0, le=2**40)
+    """The times that a site has come back with other data, as far as its folder shows."""
 
 
 class SiteMetrics(WireMessage):

@@ -32,12 +32,12 @@ from disttrain.recording.run_folder import RunFolder
 from disttrain.training.config import RunConfig
 from disttrain.training.config.load import stored_config
 from disttrain.training.consortium.continuation import committed_version
+from disttrain.training.consortium.data_changes import note_data_of
 from disttrain.training.consortium.founding import Founding
 from disttrain.training.consortium.kept_model import KeptModel
 from disttrain.training.consortium.messages import (
     Call,
     SiteMetrics,
-    SiteSize,
     digest_of,
     folder_of,
     upload,
@@ -77,6 +77,7 @@ class Owner:
         self._announcer, self._site_list = RoundAnnouncer(run_state, None), SiteList(run_state)
         self._authors: dict[int, int] = {}  # by client: the worker that sent its last reply that counted
         self._late: set[int] = set()  # the workers that have missed their last deadline
+        self._sized: set[int] = set()  # the workers whose reports on their data have been read
         self._served: set[int] = set()  # the notices that have asked for a snapshot
         run_state.is_far_behind = lambda: False
 
@@ -154,11 +155,12 @@ class Owner:
         })  # fmt: skip
 
     def _note_sizes(self, workers: Iterable[int]) -> None:
-        """Reads the number of samples of each site that is new."""
-        site_list, samples = self._site_list, self._server.samples
+        """Reads the number of samples of each worker that is new. Its site may have come back with other data."""
+        site_list = self._site_list
         for worker in workers:
-            if site_list.name_of(worker) in site_list.names and (client := site_list.client_of(worker)) not in samples:
-                samples[client] = (site_list.read(SiteSize, worker, "size") or SiteSize()).samples
+            if worker not in self._sized and site_list.name_of(worker) in site_list.names:
+                self._sized.add(worker)
+                note_data_of(worker, site_list, self._server, self._connection)
 
     def _check_hub_space(self) -> None:
         """Checks that the run fits on the hub. A round's replies and the oldest mean stay until the new mean is uploaded."""

@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from disttrain.federated import FederatedConfig
 from disttrain.federated.divergence import DivergenceDetector
 from disttrain.federated.model_layout import STATISTICS, ModelLayout, views_of
 from disttrain.federated.rounds import Block, BlockResult, Counts, GivenCohortFederation, joined, reduce
@@ -30,6 +31,18 @@ GRADIENTS_LEEWAY = 1e6
 """The weights' norm says little about a gradient's, so the guards compare gradients only with each other."""
 
 
+class ReportedData(NamedTuple):
+    """A site's last report on its data: the number of training samples, and how often the data have changed."""
+
+    samples: int
+    changes: int
+
+
+def has_fixed_weights(section: FederatedConfig) -> bool:
+    """Returns whether the server sums the sites' states by their sizes. A new weight would not fit a site's share of that sum."""
+    return section.weighting == "rows" and bool(section.algorithm.client_vectors)
+
+
 class _Delivered:
     """An engine whose clients have been computed at their sites."""
 
@@ -44,7 +57,8 @@ class Server(GivenCohortFederation):
     """The server's state and step, with the guards. It holds no client's state.
 
     Attributes:
-        samples: each client's number of training samples when it came; 0 if it hides them.
+        samples: the number of training samples by which each client is weighted; 0 if it hides them.
+        reported: each client's last report on its data, unless it has always hidden them.
         counted: the last round in which each client has counted, from 1.
         validations: each client's latest validation.
         lone_rounds: the rounds that one client has made alone, although more were to take part.
@@ -59,6 +73,7 @@ class Server(GivenCohortFederation):
         arguments = config.training.seed, partial(local_lr, config), None, layout, model.get(STATISTICS)
         super().__init__(section, section.algorithm, self._delivered, model["x"], sizes, *arguments)
         self.samples: dict[int, int] = {}
+        self.reported: dict[int, ReportedData] = {}
         self.counted: dict[int, int] = {}
         self.validations: dict[int, dict[str, Any]] = {}
         self.lone_rounds = 0
@@ -180,6 +195,7 @@ class Server(GivenCohortFederation):
             "counts": counts,
             "loss": self.loss,
             "samples": self.samples,
+            "reported": self.reported,
             "counted": self.counted,
             "figures": self.validations,
             "usual": self._usual,
@@ -193,6 +209,7 @@ class Server(GivenCohortFederation):
         self.lone_rounds = metadata.get("lone_rounds", 0)
         self.losses = DivergenceDetector(**metadata.get("losses", {}))
         self.samples = {int(client): size for client, size in metadata.get("samples", {}).items()}
+        self.reported = {int(client): ReportedData(*each) for client, each in metadata.get("reported", {}).items()}
         self.counted = {int(client): each for client, each in metadata["counted"].items()}
         self.validations = {int(client): each for client, each in metadata["figures"].items()}
         self._usual = {int(fragment): TypicalNorm(*each) for fragment, each in metadata["usual"].items()}

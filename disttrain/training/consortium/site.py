@@ -22,6 +22,7 @@ from disttrain.hub.protocol.run_state import RunState
 from disttrain.recording.run_folder import RunFolder, read_backwards
 from disttrain.training.config import RunConfig
 from disttrain.training.consortium.baseline import train_alone
+from disttrain.training.consortium.data_changes import OwnDataCheck
 from disttrain.training.consortium.follower import Follower
 from disttrain.training.consortium.kept_model import KeptModel
 from disttrain.training.consortium.messages import (
@@ -29,7 +30,6 @@ from disttrain.training.consortium.messages import (
     MOST_METRICS,
     Call,
     SiteMetrics,
-    SiteSize,
     digest_of,
     own_folder,
     put,
@@ -83,6 +83,7 @@ class FederatedSite:
             "compute": site_model.description,
             **notes_on(site_model.layout),
         })  # fmt: skip
+        self._data_check = OwnDataCheck(folder.checkpoints, self._section, self._data, site_model.is_private)
         self._totals, self._loss = self._run_writer.last_totals, math.nan
         self._measured: tuple[int, dict[str, float]] | None = None
         self.has_the_result = False
@@ -96,8 +97,7 @@ class FederatedSite:
         self._call_for_the_model: Call | None = None
         self._worker, downlink = worker, Downlink(self._section.algorithm, self._section.down)
         self._follower = follower = Follower(self._run_state, worker, downlink, self._model.first, self._model.spec.offer)
-        size = SiteSize(samples=0 if self._site_model.is_private else self._data.size)
-        put(self._connection, f"{own_folder(worker)}size", size.encode(), lambda: run_state.is_over)
+        self._data_check.report(self._connection, worker, lambda: run_state.is_over)
         if self._model.has_own_code and self._connection.get("parts") is None:
             put_if_it_fits(self._connection, f"{own_folder(worker)}parts", self._model.parts, lambda: run_state.is_over)
         follower.start()
@@ -244,6 +244,7 @@ class FederatedSite:
         is_asked = self._worker in call.asked
         if is_asked:
             self._asked_in = call.round
+            self._data_check.note_training(self._connection, self._worker)
         self._site_model.on_pass = lambda may_end: self._before_a_pass(may_end, call.round if is_asked else math.inf)
         with suppress(_TooLate):
             is_due = call.is_last or not rounds or (every and rounds % every == 0)  # the first shows whether the run diverges

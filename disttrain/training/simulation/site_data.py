@@ -39,6 +39,10 @@ class SiteData(ABC):
     def evaluate(self, module: nn.Module, batches: Iterable[Tensor], device: torch.device) -> dict[str, float]:
         """Returns the means of the loss and of other metrics, over batches of validation samples."""
 
+    def fingerprint(self) -> str:
+        """Returns a hash that changes with the samples; empty if that cannot be known. It must not leave the site."""
+        return ""
+
 
 class CorpusData(SiteData):
     """A config's corpus, or the ``part`` of its training samples that a partition has given to a client."""
@@ -56,6 +60,9 @@ class CorpusData(SiteData):
 
     def evaluate(self, module: nn.Module, batches: Iterable[Tensor], device: torch.device) -> dict[str, float]:
         return self._objective.evaluate_all(module, (_batch(self._corpus.validation, each, device) for each in batches))
+
+    def fingerprint(self) -> str:
+        return self._corpus.fingerprint if self._part is None else ""
 
 
 def _batch(data: Dataset, samples: Tensor, device: torch.device) -> tuple[Tensor, Tensor]:

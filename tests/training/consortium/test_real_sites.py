@@ -65,6 +65,19 @@ def test_crashes_of_owner_and_site_lose_no_state(study, is_after):
     study.assert_one_model(*NAMES)
 
 
+def test_a_site_that_comes_back_with_other_rows_is_noticed_and_one_with_another_model_is_told_where(study):
+    settings = "federated.algorithm.name=scaffold", "federated.weighting=rows", "federated.min_completion=1"
+    owner = study.own(*settings, "federated.clients=2", "federated.cohort=2", "federated.rounds=3")
+    east, north = study.join("east", faults=[partial(crash_at, "round/2/from/", False)]), study.join("north")
+    ended(east, CRASHED)
+    assert "has the shape [" in ended(study.join("east", "model.width=32"), 2)
+    rows = study.folder / "east/ours.jsonl"
+    rows.write_text(rows.read_text().replace('"0"', '"1"'))
+    said, told, _ = finish(study.join("east"), owner, north)
+    assert "this site has other data than before" in said
+    assert told.count("has other data than before") == told.count("site east has other data") == 1
+
+
 def spoiled(round, answer):
     for part in answer.reply.values():
         part.values.mul_({2: math.nan, 3: 1e4}.get(round, 1))

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.base import UNSCORED
+from disttrain.training.integrations.federating.fingerprints import fingerprint_of
 from disttrain.training.simulation.site_data import SiteData
 
 Loss = Callable[[Any, Any], Any]
@@ -114,6 +115,9 @@ class UserData(SiteData):
                 sums[name] += weight * float(value)
                 counts[name] += weight
         return {name: total / counts[name] for name, total in sums.items()}
+
+    def fingerprint(self) -> str:
+        return fingerprint_of(self._train.dataset)
 
     def _measured(self, batch: Any, size: int) -> tuple[dict[str, Any], float]:
         """Returns the loss and any other numbers that its function has returned, and the count by which they are weighted."""
