@@ -93,6 +93,7 @@ def plain(case: Case, machines: int) -> list[Training]:
 
 
 TWO_BITS = "name=compressed compressor.name=row_column"
+QUANTIZED = {"4 bits": "name=quantized", "2 bits": "name=quantized bits=2"}
 GRADIENTS = {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1", "1 bit": f"{TWO_BITS} compressor.bits=1"}
 LAYERS = {"`co2`": "name=co2", "`gossip`": "name=gossip"}
 """At their defaults, they have no outer step that would help one worker too."""

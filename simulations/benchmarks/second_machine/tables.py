@@ -12,6 +12,7 @@ from simulations.benchmarks.second_machine import methods, speeds
 from simulations.benchmarks.second_machine.methods import (
     GRADIENTS,
     LAYERS,
+    QUANTIZED,
     RIVALS,
     THIN,
     THINNEST,
@@ -22,6 +23,7 @@ from simulations.benchmarks.second_machine.methods import (
 from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
 from simulations.benchmarks.second_machine.tasks import (
     ALL_OF_A_REAL_MODEL,
+    BATCHES,
     CASES,
     FINE_TUNING_OF_EIGHT,
     GROWING,
@@ -30,7 +32,7 @@ from simulations.benchmarks.second_machine.tasks import (
     Case,
 )
 from simulations.benchmarks.second_machine.training import Training, train
-from simulations.shared.gain import share_with_range
+from simulations.shared.gain import more_steps, share_with_range
 from simulations.shared.tables import markdown
 
 Cell = Callable[[Study, Case], str]
@@ -105,6 +107,15 @@ def of_gradients(strategies: Mapping[str, str], workers: int = 2, tunes: bool = 
     }
 
 
+def steps_to_ddps_loss(strategy: str, study: Study, case: Case) -> str:
+    """With large batches, a second worker gains so little that a share of its gain would be noise."""
+    ddp = study.tuned(methods.plain(case, machines=2))
+    compared = ddp._replace(steps=ddp.steps // 2), ddp, ddp._replace(strategy=strategy, workers=2)
+    losses = [[each.loss for each in study.repeated(training)] for training in compared]
+    by_seed = [more_steps(*three) for three in zip(*losses, strict=True)]
+    return f"{more_steps(*map(fmean, losses)):.2f} ({min(by_seed):.2f} to {max(by_seed):.2f})"
+
+
 def one_run(study: Study, case: Case) -> str:
     """A real model takes too long for a search and for several seeds. All three have the case's rate."""
     alone, ddp = (methods.plain(case, machines)[0]._replace(lr=case.first_rate, seed=SEEDS[0]) for machines in (1, 2))
@@ -135,6 +146,10 @@ RATES: dict[str, Cell] = {
     "best rate of one machine": plain_rate,
     **{f"factor {at(budget)}": partial(rate_factor, budget) for budget in (THIN, WIDE)},
 }
+STEPS_TO_DDPS_LOSS: dict[str, Cell] = {
+    "DDP": partial(loss, partial(methods.plain, machines=2)),
+    **{head: partial(steps_to_ddps_loss, strategy) for head, strategy in QUANTIZED.items()},
+}
 TABLES = {
     "shares": Table(CASES, BASELINES | shares("`auto`", methods.auto, THIN, WIDE) | ONCE),
     "rivals": Table([case for case in CASES if case.optimizer == "adamw"], OTHERS),
@@ -143,8 +158,9 @@ TABLES = {
     "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
     "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
     "gradients": Table(CASES, of_gradients(GRADIENTS)),
-    "quantized": Table(CASES, of_gradients({"4 bits": "name=quantized"})),
-    "compact": Table([*CASES[:2], *CASES[3:5]], of_gradients({"`quantized bits=2`": "name=quantized bits=2"})),
+    "quantized": Table(CASES, of_gradients(QUANTIZED)),
+    "sixteen": Table([OF_EIGHT, FINE_TUNING_OF_EIGHT], of_gradients(QUANTIZED, workers=16)),
+    "batches": Table(BATCHES, STEPS_TO_DDPS_LOSS),
     "econtrol": Table([CASES[0], *CASES[3:]], of_gradients({"`econtrol`": "name=econtrol"})),
     "ef21": Table(CASES[:1], of_gradients({"`ef21`": "name=ef21"})),
     "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),

@@ -43,6 +43,8 @@ TASKS = {
     "smollm": Task("SmolLM2", (f'data.paths=["{FUNCTIONS}"]',), steps=48, samples=2, validation_samples=96, config=TEMPLATE),
 }
 TASKS["brief"] = TASKS["all"]._replace(steps=64)
+TOKENS = (256, 2_048, 16_384)
+TASKS |= {f"tokens{each}": from_scratch(64)._replace(title=f"{each:,} tokens", steps=64, samples=each // 64) for each in TOKENS}
 TASKS["smollm_all"] = TASKS["smollm"]._replace(
     title="SmolLM2, all weights", settings=(*TASKS["smollm"].settings, "model.lora=null")
 )
@@ -86,5 +88,6 @@ GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adam
 REAL = Case("smollm", "adamw", 8e-4)
 OF_EIGHT = Case("short", "muon", 8e-3)
 FINE_TUNING_OF_EIGHT = Case("brief", "adamw", 2e-4)
+BATCHES = tuple(Case(f"tokens{each}", name, rate) for name, rate in (("adamw", 8e-3), ("muon", 3.2e-2)) for each in TOKENS)
 ALL_OF_A_REAL_MODEL = Case("smollm_all", "adamw", 2e-5)
 """It has the rate that the template advises for all weights."""
