@@ -9,8 +9,6 @@ from typing import Any
 
 from disttrain.strategies import StrategyConfig, strategies
 from disttrain.strategies.needs import ONLY_MEANS, refuse_unmet
-from disttrain.training.checkpoint.resume import refuse_other_number
-from disttrain.training.config import RunConfig
 from disttrain.training.config.schema import check_strategy
 
 PAGE = Path(__file__).with_name("compatibility.md")
@@ -27,9 +25,8 @@ NOTES = """
 - **`--elastic`:** the same holds for a script's `join=`, except that `attach(join=…)` refuses `one_byte`.
 - **Private:** [an elastic run whose sites see only means](privacy.md#a-private-run-of-scripts).
 - **Groups:** `group_size`, for workers with a fast network between them. Groups cannot be elastic. Strategies with
-  gradients [form them by hosts](cluster.md#start-a-run).
-- **Other workers:** resuming with more or fewer workers, without a partition. Elastic runs may always do so, and a Trainer then
-  begins the strategy anew.
+  gradients, `co2` and `gossip` [form them by hosts](cluster.md#start-a-run).
+- **Other workers:** [resuming with more or fewer workers](cluster.md#replace-a-host). A Trainer then begins the strategy anew.
 - **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](strategies.md#optimizers).
 - **Sharded:** [`training.sharding=fsdp`](sharding.md), with every optimizer. A sharded Trainer needs `join=`
@@ -53,7 +50,7 @@ COLUMNS: dict[str, Callable[[StrategyConfig], object]] = {
     "compressor": lambda config: _with(config, compressor={"name": "int8"}),
     "groups": lambda config: _with(config, group_size=2),
     "sharded": check_strategy,
-    "other workers": lambda config: refuse_other_number(RunConfig(), config.build(), 2, 3),
+    "other workers": lambda config: config.check_world(3),
 }
 
 

@@ -101,3 +101,9 @@ def stack(parts: Sequence[Tensor]) -> Tensor:
 def is_expendable(name: str) -> bool:
     """Whether a strategy's state, or a piece of one, is of the :data:`EXPENDABLE_KINDS`."""
     return any(kind in name.partition(" ")[0] for kind in EXPENDABLE_KINDS)
+
+
+def without_errors(states: Mapping[str, Tensor], keeps_own: bool) -> States:
+    """Returns a worker's states with zeros for its errors as a server, and for its own unless it ``keeps_own``."""
+    dropped = "server_error" if keeps_own else "error"
+    return {name: each.new_zeros(()).expand(each.shape) if dropped in name else each for name, each in states.items()}

@@ -15,7 +15,7 @@ from disttrain.compression.bounded_mean import bounded_mean
 from disttrain.compression.staged_mean import mean_in_stages
 from disttrain.worlds.messages import Attendance, Header, Message, Result, Vectors, length_of
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
-from disttrain.worlds.world import Lane, MixingRound, World
+from disttrain.worlds.world import MixingRound, World
 
 
 class WeightedRound(Protocol):
@@ -46,12 +46,12 @@ class Peers:
             tensor, so it needs no lock.
     """
 
-    def __init__(self, lane: Lane, vectors: int) -> None:
+    def __init__(self, lane: World, vectors: int) -> None:
         self._lane, self._vectors = lane, vectors
         self.common: Tensor | None = None
 
     @staticmethod
-    def of(lane: Lane, vectors: int) -> "Peers":
+    def of(lane: World, vectors: int) -> "Peers":
         return (_ElasticPeers if lane.elastic else Peers)(lane, vectors)
 
     @property

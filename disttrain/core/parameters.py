@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from disttrain.core.errors import UserError, did_you_mean
 from disttrain.core.log import logger
@@ -270,6 +271,11 @@ def in_dtypes_of(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dic
 
 def _kind(tensor: Tensor | None) -> str:
     return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
+
+
+def unmapped(state: Any, device: torch.device) -> Any:
+    """Copies the tensors of an optimizer's state that loading onto ``device`` would not. They would keep their file mapped."""
+    return tree_map_only(Tensor, lambda each: each.clone() if device.type == "cpu" or each.numel() <= 1 else each, state)
 
 
 def first_difference(one: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> tuple[str, str, str] | None:

@@ -5,7 +5,7 @@ vector.
 """
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -15,9 +15,10 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
+from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
-from disttrain.core.parameters import Layout, ParameterVector, first_difference, sha256_of
+from disttrain.core.parameters import Layout, ParameterVector, first_difference, sha256_of, unmapped
 from disttrain.core.versions import ATTACH_STATE
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.ddp.bucket_strides import agree_on_strides
@@ -32,7 +33,15 @@ from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS as WARM_UP_
 from disttrain.driver.stepping import PassesMissing as PassesMissing, StepCounts as StepCounts, Stepping, followed as followed
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, buffer_policy
-from disttrain.strategies.roles import HasArrangement, ToleratesLateRounds, delays_gradients, rounds_of, with_expendables
+from disttrain.strategies.roles import (
+    HasArrangement,
+    ToleratesLateRounds,
+    delays_gradients,
+    has_other_groups,
+    rounds_of,
+    with_expendables,
+)
+from disttrain.strategies.rounds import InRounds
 from disttrain.worlds.gathering_world import sampled_places
 from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.same_start import logs_for_host, sync_initial_state
@@ -267,15 +276,30 @@ class Attachment(Stepping):
             **lineage,
             **({"arrangement": self.strategy.arrangement} if isinstance(self.strategy, HasArrangement) else {}),
             **({"trials_in_children": True} if self._trials is not None and self._trials.watches_children else {}),
+            **({"buckets": self._hook.saved_buckets.numbers} if self._hook and self._hook.saved_buckets.numbers else {}),
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
             "backlog": self.strategy.backlog_state() if isinstance(self.strategy, ToleratesLateRounds) else None,
         }
 
-    def rearrange(self, saved: dict[str, Any]) -> None:
+    def rearrange(self, saved: dict[str, Any], num_workers: int | None = None) -> None:
         """Gives the strategy's state the shapes that it had with the ``saved`` :meth:`own_state`. All workers must call it."""
         if isinstance(self.strategy, HasArrangement):
-            self.strategy.rearrange(saved.get("arrangement", {}))
+            self.strategy.rearrange(saved.get("arrangement", {}) | ({} if num_workers is None else {"workers": num_workers}))
+
+    def in_todays_layout(self, states: Mapping[str, Tensor], saved: dict[str, Any]) -> dict[str, Tensor] | None:
+        """Converts the strategy's ``states`` if an earlier release has laid them out differently; otherwise returns None."""
+        strategy = self.strategy
+        if not isinstance(strategy, InRounds) or saved.get("arrangement", {}).get("by_parts"):
+            return None
+        is_divided = strategy.has_parts or (self.world.site.size > 1 and not self.world.elastic)
+        return legacy("whole_rounds").in_parts(strategy, states) if is_divided else None
+
+    @torch.no_grad()
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
+        """Calls ``Strategy.adopt``, once the weights are restored. All workers must call it."""
+        with self.live():
+            return self.strategy.adopt(saved) or ""
 
     def prepare_restore(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
@@ -285,6 +309,8 @@ class Attachment(Stepping):
     def restore_own(self, saved: dict[str, Any]) -> None:
         """Ends a restore. Call it after the parameters, the optimizer and the strategy have been restored."""
         self._rates.restore(saved.get("rate_factors", []))
+        if self._hook is not None:
+            self._hook.saved_buckets.numbers = saved.get("buckets", [])
         if self._weights is not None:
             self._weights.restore(saved)
         if self.lineage is not None:
@@ -298,13 +324,19 @@ class Attachment(Stepping):
             self._trials.watch_children()
         self.update_ddp_sync()
 
-    def state_dict(self) -> dict[str, Any]:
-        """Returns a copy of this worker's state, in the host's memory. The loop's own checkpoint has worker 0's model."""
+    def state_dict(self, without_equal: bool = False) -> dict[str, Any]:
+        """Returns a copy of this worker's state, in the host's memory. The loop's own checkpoint has worker 0's model.
+
+        Args:
+            without_equal: leaves out what is equal on a group's workers. The caller takes that from another one's state.
+        """
         self.reclaim()
         self.settle()
         with self.live():
-            own = {} if self.strategy.replicated else {"parameters": self.strategy.x, "optimizer": self._optimizers_state()}
-        state = {"strategy": self.strategy.shared | self.strategy.local, "worker": self._worker(), "driver": self.own_state()}
+            has_none = self.strategy.replicated or without_equal
+            own = {} if has_none else {"parameters": self.strategy.x, "optimizer": self._optimizers_state()}
+        states = self.strategy.local if without_equal else self.strategy.shared | self.strategy.local
+        state = {"strategy": states, "worker": self._worker(), "driver": self.own_state()}
         on_the_host = {id(each): each.detach().to(CPU, copy=True) for each in tensors_in(own | state)}
         return copy.deepcopy(own | state, on_the_host) | ATTACH_STATE.stamp
 
@@ -318,8 +350,15 @@ class Attachment(Stepping):
         self.rearrange(state_dict.get("driver", {}))
         self.prepare_restore(state_dict.get("driver", {}))
         self.strategy.settle()
-        live = self.strategy.shared | self.strategy.local
-        saved = with_expendables(live, state_dict["strategy"])
+        driver, states = state_dict.get("driver", {}), state_dict["strategy"]
+        adopts = has_other_groups(self.strategy, driver)
+        if not adopts:
+            states = self.in_todays_layout(states, driver) or states
+        live = self.strategy.shared if adopts else self.strategy.shared | self.strategy.local
+        if adopts:
+            live = {name: each for name, each in live.items() if name in states and states[name].shape == each.shape}
+            states = {name: states[name] for name in live}
+        saved = with_expendables(live, states)
         for name in rounds_of(self.strategy).optional_state:
             if (name in live) != (name in saved):
                 (live if name in live else saved).pop(name)
@@ -328,13 +367,15 @@ class Attachment(Stepping):
         for name, tensor in live.items():
             tensor.copy_(saved[name])
         for name, tensor in self.strategy.local.items():
-            if name not in live and name in state_dict["strategy"]:  # loading the shared state has just created it
-                tensor.copy_(state_dict["strategy"][name])
+            if name not in live and name in states:  # loading the shared state has just created it
+                tensor.copy_(states[name])
         if "parameters" in state_dict:
             with self.live():
                 self.strategy.x.copy_(state_dict["parameters"])
-            self._load_optimizers_state(state_dict["optimizer"])
-        self.restore_own(state_dict.get("driver", {}))
+            self._load_optimizers_state(unmapped(state_dict["optimizer"], self.strategy.x.device))
+        if adopts:
+            self.adopt([states])
+        self.restore_own(driver)
 
     def _optimizers_state(self) -> dict[str, Any]:
         return self.optimizer.state_dict()

@@ -25,7 +25,8 @@ OWN_GRADIENT = (
 def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
     """Returns the norm ``[1]`` of a ``vector [1, d]`` over all processes of a worker."""
     part, vector = strategy.world.part, vector.to(torch.promote_types(vector.dtype, torch.float32))
-    if vector.is_cuda and not (part.is_joined or strategy.world.elastic):  # no other worker is sharded, and this saves launches
+    is_of_shard_owners = part.has_all_rows and strategy.world.site.size > 1
+    if vector.is_cuda and not (part.is_joined or strategy.world.elastic or is_of_shard_owners):  # this saves launches
         return lengths(vector)[0]
     [everything] = part.of(fragments_of(part.whole(strategy.layout), 1, 1))  # `length` is for fragments
     return part.length(everything, vector)[0]

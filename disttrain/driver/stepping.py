@@ -47,7 +47,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
-from disttrain.strategies.roles import ForwardOnly, delays_gradients
+from disttrain.strategies.roles import ForwardOnly, delays_gradients, rounds_of
 from disttrain.worlds.drift import Drift, replicated_state
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.same_start import logs_for_host
@@ -442,8 +442,15 @@ class Stepping:
         self._statistics.after_step(is_finite, memory=2 * strategy.period * strategy.world.elastic)
         is_first_fault = is_fault and strategy.context.soundness.faults == 1
         if is_first_fault and strategy.lockstep and (not strategy.replicated or self.world.elastic):
-            logger.warning(f"step {self.counts.steps}: the gradients of {strategy.world.own_label} are not finite, so it leaves "
-                           "out this step; the closing lines count such steps. Look for NaN in its data")  # fmt: skip
+            self._warn_of_non_finite_gradients()
+
+    def _warn_of_non_finite_gradients(self) -> None:
+        """In a group, the gradients are a mean, which does not show whose fault it is."""
+        world, size = self.strategy.world, rounds_of(self.strategy).group_size
+        who = world.own_label if size == 1 else f"the group of the workers {world.rank} to {world.rank + size - 1}"
+        if world.rank % size == 0:
+            logger.warning(f"step {self.counts.steps}: the gradients of {who} are not finite, so it leaves out this step; the "
+                           "closing lines count such steps. Look for NaN in its data")  # fmt: skip
 
     def _after_step(self, *_: Any) -> None:
         """Runs as the optimizer's step post-hook. Raises a RuntimeError if this worker has diverged."""

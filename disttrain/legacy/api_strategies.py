@@ -20,8 +20,8 @@ from disttrain.legacy.old_strategies import (
 )
 from disttrain.legacy.variants import variant
 from disttrain.strategies import CompressedConfig, DDPCastConfig, DDPConfig, Strategy
-from disttrain.strategies.gossip import choco, dpsgd, engine as gossip, gradient_push, noloco, quasi_global, tracking
-from disttrain.strategies.local_updates import co2, diloco, engine, outer_step as outer_steps, overlap_local_sgd
+from disttrain.strategies.gossip import choco, engine as gossip, gossip as dpsgd, gradient_push, noloco, quasi_global, tracking
+from disttrain.strategies.local_updates import co2_config, diloco, engine, outer_step as outer_steps, overlap_local_sgd
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
@@ -241,7 +241,7 @@ class OneBehind(old_strategies.PenalisedCO2):
         penalty = penalty or Penalty()
         if fresh == "wait":
             own = {"penalty": penalty.name, "penalty_value": penalty.value if penalty.name == "constant" else None}
-            kind = variant(co2.CO2Config, (old_strategies.with_co2_settings,))
+            kind = variant(co2_config.CO2Config, (old_strategies.with_co2_settings,))
             config = kind(period=period, warmup_rounds=warmup_rounds, **own, **_common(**common))
         elif fresh in ("share", "keep") and penalty.name == "none" and not warmup_rounds:
             config = (EagerDiLoCoConfig if fresh == "share" else CoCoDSGDConfig)(period=period, **_common(**common))

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 import numpy as np
+import torch
 from pydantic import BeforeValidator
 from torch import Tensor
 
@@ -22,6 +23,7 @@ INSTEAD = {
     ),
     "from_edges from_networkx": "write EdgesConfig(edges=…).build(n)",
     "one_peer_hypercube OnePeerHypercubeConfig": "write BaseGraphConfig(), which has the same rounds",
+    "in_sites": "set strategy.group_size, with which a topology connects the groups",
     "Push": "write Mixing",
     "damped": "write Mixing(mixing.senders, mixing.weights * rate)",
     "restrict": "write mixing.only(alive[:, None] & alive[mixing.senders])",
@@ -175,3 +177,10 @@ def plot_topology(topology: Topology, picture: Path | str, rounds: int = 8, layo
             axes.annotate("", places[receiver], places[sender], arrowprops=style)
     figure.suptitle(f"{topology.name}: {topology.size} workers, degree {degree(topology)}")
     figure.savefig(picture, dpi=120)
+
+
+def in_sites(mixing: Mixing, members: int) -> Mixing:
+    """Expands a round between groups to their ``members``. Each member receives from its counterparts in the other groups."""
+    places = torch.arange(members, device="cpu")[None, :, None]
+    senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
+    return Mixing(senders, mixing.weights.repeat_interleave(members, 0))

@@ -15,12 +15,12 @@ from disttrain.strategies.compressed import CompressedConfig, EControlConfig, EF
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig
 from disttrain.strategies.gossip.a2cid2 import A2CiD2Config
 from disttrain.strategies.gossip.choco import ChocoConfig
-from disttrain.strategies.gossip.dpsgd import DPSGDConfig, RareGossipConfig
+from disttrain.strategies.gossip.gossip import DPSGDConfig, RareGossipConfig
 from disttrain.strategies.gossip.gradient_push import StochasticGradientPushConfig
 from disttrain.strategies.gossip.noloco import NoLoCoConfig
 from disttrain.strategies.gossip.quasi_global import QuasiGlobalMomentumConfig
 from disttrain.strategies.gossip.tracking import GradientTrackingConfig
-from disttrain.strategies.local_updates.co2 import CO2Config
+from disttrain.strategies.local_updates.co2_config import CO2Config
 from disttrain.strategies.local_updates.diloco import DiLoCoConfig, LocalSGDConfig, SlowMoConfig, StreamingDiLoCoConfig
 from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGDConfig
 from disttrain.strategies.one_byte import OneByteConfig

@@ -21,6 +21,8 @@ from disttrain.strategies.needs import ELASTIC, Capability, Need, refuse_unmet
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import World
 
+MERGED = "all go on from the mean of their models, and the strategy's state of each worker begins anew"
+
 
 class Strategy:
     """One worker's side of a communication algorithm. A subclass overrides what it needs.
@@ -148,13 +150,23 @@ class Strategy:
         """Returns the result ``[1, d]``, after all pending exchanges have landed and the workers are merged."""
         return self.evaluation()
 
-    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
-        """Builds this worker's ``local`` state from the states of all ``saved`` workers, after their number has changed.
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
+        """Resumes among other workers than the ``saved`` ones, or without the states of some. All workers call it.
 
-        ``shared`` is restored before this call. Raises ValueError if the state cannot be built.
+        The weights and ``shared`` are restored before this call, and ``local`` is as :meth:`begin` has made it. A replicated
+        strategy gets a state for each saved worker. Any other gets that of the one worker whose weights it has.
+
+        Returns what it has reset, for the log. Raises ValueError if the state cannot be built.
         """
-        if self.local:
-            raise ValueError("each worker has a state of its own")
+        if self.replicated and self.local:
+            raise ValueError("each worker has a state of its own, so the strategy must define adopt() to go on with others")
+        if self.replicated or not self.lockstep:
+            for name, state in self.local.items():
+                state.copy_(saved[0][name])
+            return ""
+        self.x.copy_(self.world.mean(self.x))
+        self.restart(self.x[:1])
+        return MERGED
 
     @property
     def description(self) -> str:

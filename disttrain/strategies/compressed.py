@@ -213,12 +213,17 @@ class Compressed(HasBlocks, HasStatesByParameter, InGroups):
             self._lay_out_states()
         super().rearrange(saved)
 
-    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
         """Into other stacks, only the rule's own states are carried over. Expendable ones always begin anew."""
         tell_of_lost_errors(saved[0])
         for name, state in self.local.items():
             if is_expendable(name):
                 state.zero_()
+        self._take_over(saved)
+        estimates = ", and all estimates begin at the shared one" if self.config.feedback.means else ""
+        return f"error feedback begins anew where its state is not at hand{estimates}" if self.local else ""
+
+    def _take_over(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         size, mean = self._saved_group_size or self.group_size, self.mean
         if size == self.group_size == 1:
             mean.adopt(saved)

@@ -188,9 +188,9 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
     def rearrange(self, saved: Mapping[str, int]) -> None:
         self.inner.rearrange(saved)
 
-    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
-        self.inner.adopt(saved)
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
         self.late_gradients.trial.copy_(torch.stack([each["trial"] for each in saved]).float().mean(0))
+        return self.inner.adopt(saved)
 
     @property
     def description(self) -> str:

@@ -21,8 +21,8 @@ from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import overwrite
-from disttrain.worlds.groups import check_division
 from disttrain.worlds.messages import Packed, Result
+from disttrain.worlds.part_owners import check_division
 from disttrain.worlds.parts import cut
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import World

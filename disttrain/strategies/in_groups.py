@@ -1,4 +1,4 @@
-"""The bases of strategies in which the workers of a host average their gradients first, and then send once."""
+"""The base of strategies in which the workers of a host average their gradients first, and then each send a part of them."""
 
 from collections.abc import Iterator, Mapping
 
@@ -8,8 +8,6 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import HasArrangement, ReducesInPlace
-from disttrain.strategies.rounds import InRounds
-from disttrain.worlds.groups import Groups
 from disttrain.worlds.part_owners import PartOwners, owners_in
 from disttrain.worlds.world import World
 
@@ -41,9 +39,11 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
         return {"group_size": self.group_size}
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Keeps the saved run's groups, if they still divide the workers. Earlier releases had none."""
-        size = saved.get("group_size", 1)
-        if size != self.group_size and self.config.group_size is None and self.world.size % size == 0:
+        """Keeps the saved run's groups, unless they would span the hosts of other workers. Earlier releases had none."""
+        size, world = saved.get("group_size", 1), self.world
+        are_the_same = saved.get("workers", world.size) == world.size
+        fits = (world.size if are_the_same or not world.hosts.are_several else world.hosts.group_size) % size == 0
+        if size != self.group_size and self.config.group_size is None and fits:
             self.context.tell(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}")
             self.arrange(size)
 
@@ -54,40 +54,6 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
             return ""
         is_a_host = self.world.hosts.are_several and self.world.hosts.workers_here == self.group_size
         return f"averaged inside each {'host' if is_a_host else 'group'} of {self.group_size} workers, and between them "
-
-
-class HostsAsWorkers(HasArrangement, InRounds):
-    """For strategies with rounds: without a ``group_size`` in the config, the workers of each host are a group.
-
-    It must precede the strategy's other bases, which read ``group_size`` when they begin, and create the groups.
-    """
-
-    groups: Groups | None = None
-    _has_begun = False
-
-    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        if self.config.group_size is None and not self._has_begun:
-            may_group = self.context.may_average_gradients and not self.context.has_sparse_gradients
-            self.group_size = world.hosts.group_size if may_group else 1
-            self.averages_gradients |= self.group_size > 1
-        self._has_begun = True
-        super().begin(x, layout, world, seed)
-
-    @property
-    def arrangement(self) -> dict[str, int]:
-        return {"group_size": self.group_size}
-
-    def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Keeps the saved run's groups. That is not possible if this run has begun without averaging any gradients."""
-        size = saved.get("group_size", 1)
-        if size == self.group_size or self.config.group_size is not None:
-            return
-        if not self.averages_gradients:
-            self.context.tell(f"note: the checkpoint has groups of {size} workers; from now on, each trains by itself")
-            return
-        self.context.tell(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}")
-        self.group_size, self.groups = size, None
-        self.begin(self.x, self.layout, self.world, self.seed)
 
 
 def needs_of_groups(size: int, inner: str = "ddp") -> Iterator[Need]:

@@ -185,7 +185,17 @@ class HasArrangement(ABC):
 
     @abstractmethod
     def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Runs on all workers before ``shared`` and ``local`` are restored. ``saved`` is empty for earlier releases."""
+        """Runs on all workers before ``shared`` and ``local`` are restored. ``saved`` is empty for earlier releases.
+
+        If the number of workers may have changed, ``saved`` has it as ``workers``.
+        """
+
+
+def has_other_groups(strategy: Strategy, saved_by_the_driver: Mapping[str, Any]) -> bool:
+    """Returns whether a rearranged strategy with rounds has groups of another size than its saved states."""
+    size = saved_by_the_driver.get("arrangement", {}).get("group_size", 1)
+    chooses = isinstance(strategy, Rounds) and getattr(strategy.config, "group_size", 1) is None
+    return chooses and size != rounds_of(strategy).group_size
 
 
 class HasStatesByParameter(ABC):

@@ -1,15 +1,16 @@
 """The parts that all strategies with rounds share: their base class, and the holder of their exchanges in flight."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import Rounds
+from disttrain.strategies.roles import HasArrangement, Rounds
+from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.site_group import SiteGroup
-from disttrain.worlds.world import InFlight, World
+from disttrain.worlds.world import InFlight, Lane, World
 
 
 class Pending:
@@ -76,6 +77,12 @@ class Pending:
         for slot in range(len(self._sizes)):
             self.take(slot)
 
+    def blank(self) -> None:
+        """Waits for what is in flight, and makes all results zero. Unlike discarded ones, they are still taken."""
+        self.settle()
+        assert self._landed is not None
+        self._landed.zero_()
+
     def drop(self) -> None:
         """Forgets all exchanges and results, without waiting."""
         self._flights.clear()
@@ -87,11 +94,18 @@ class Pending:
         return {} if self._landed is None else {"landed": self._landed, "has_landed": self._has_landed}
 
 
-class InRounds(Rounds, Strategy):
+class InRounds(HasArrangement, Rounds, Strategy):
     """The base of strategies with rounds, whose workers do not wait for all others in every step. It counts the steps.
 
     Losses and stop requests are averaged in the background, on a lane of their own.
+
+    Attributes:
+        groups: the world of the groups, each of which trains as one worker; None if every worker trains alone. If the config
+            leaves ``group_size`` open, the groups are the hosts.
     """
+
+    groups: HostWorld | None = None
+    _has_begun = False
 
     lockstep = True
 
@@ -99,6 +113,50 @@ class InRounds(Rounds, Strategy):
         super().begin(x, layout, world, seed)
         self._status_lane = world.lane("facts")
         self._steps = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
+        if self._chooses_groups and not self._has_begun:
+            may_group = self.context.may_average_gradients and not self.context.has_sparse_gradients
+            self.group_size = world.hosts.group_size if may_group else 1
+            self.averages_gradients |= self.group_size > 1
+        self._has_begun = True
+        if self.group_size == 1:
+            self.groups = None
+        elif self.groups is None or self.groups.group_size != self.group_size:  # under inner=fsdp, the driver has made them
+            self.groups = HostWorld(world, self.group_size)
+
+    @property
+    def _chooses_groups(self) -> bool:
+        return getattr(self.config, "group_size", 1) is None
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether the workers of a group have one model, and each sends a part of it."""
+        return self.groups is not None and not self.sharded
+
+    @property
+    def equal_workers(self) -> int:
+        """The number of consecutive workers that have equal weights now, and equal optimizers unless they divide their state."""
+        return self.group_size if self.has_parts else 1
+
+    @property
+    def gradient_lanes(self) -> Sequence[Lane]:
+        return () if self.groups is None else self.groups.inside
+
+    @property
+    def arrangement(self) -> dict[str, int]:
+        return {"group_size": self.group_size, "by_parts": 1}
+
+    def rearrange(self, saved: Mapping[str, int]) -> None:
+        """The same workers keep their groups. That is not possible if this run has begun without averaging any gradients."""
+        size, num_workers = saved.get("group_size", 1), self.world.size
+        are_the_same = saved.get("workers", num_workers) == num_workers
+        if size == self.group_size or not (self._chooses_groups and are_the_same):
+            return
+        if not self.averages_gradients:
+            self.context.tell(f"note: the checkpoint has groups of {size} workers; from now on, each trains by itself")
+            return
+        self.context.tell(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}")
+        self.group_size = size
+        self.begin(self.x, self.layout, self.world, self.seed)
 
     @property
     def steps(self) -> int:
@@ -115,6 +173,13 @@ class InRounds(Rounds, Strategy):
     def restart(self, origin: Tensor) -> None:
         self.open()
 
+    def forget(self, pending: Pending) -> None:
+        """Forgets the exchanges in flight. A script may cause that on one worker, which must still land them with its group."""
+        if self.has_parts:
+            pending.blank()
+        else:
+            pending.discard()
+
     def widen(self, x: Tensor, layout: Layout) -> None:
         steps = self._steps
         super().widen(x, layout)
@@ -130,3 +195,8 @@ class InRounds(Rounds, Strategy):
 
     def agree_later(self, values: Tensor) -> InFlight:
         return self._status_lane.start(self._status_lane.mean, values)
+
+
+def equal_workers(strategy: Strategy) -> int:
+    """Returns :attr:`InRounds.equal_workers` of any strategy that is not replicated."""
+    return strategy.equal_workers if isinstance(strategy, InRounds) else 1

@@ -7,7 +7,8 @@ Begin with `world.py`, which defines the collectives and the lanes that run them
 - `elastic_world.py`: workers that may join and leave, connected through a hub or a bucket;
 - `site_world.py`: wraps one of the last two, for a worker that is sharded over several processes.
 
-`hosts.py` says which workers share a host, and these send once: gradients by `part_owners.py`, and rounds by `groups.py`.
+`hosts.py` says which workers share a host. Each of these sends a part (`part_owners.py`), and for rounds they are one worker
+(`host_world.py`).
 `process/` starts, connects and ends the processes themselves.
 """
 

@@ -33,6 +33,11 @@ class Codec:
     is_averaged = False
     """Whether the result is always the mean of the rows."""
 
+    @property
+    def has_parameters(self) -> bool:
+        """Whether a row has entries for parameters. Otherwise it is the same in all of a worker's processes."""
+        return True
+
     def norm_of(self, row: Tensor) -> float:
         """Returns the length of the update in one worker's row ``[b]``, which is in the host's memory."""
         return length_of(row)
@@ -78,6 +83,10 @@ class Vectors(Codec):
 
     count: int = 1
     tail: int = 0
+
+    @property
+    def has_parameters(self) -> bool:
+        return self.count > 0
 
     def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
         end = self.count * layout.d

@@ -1,10 +1,10 @@
-"""The lanes on which each process of a host exchanges its own part of the gradients with that part's owners on the other hosts.
+"""The lanes on which each process of a host exchanges its own part of a vector with that part's owners on the other hosts.
 
     inside   [0, 1] [2, 3] [4, 5]     fast links inside a group of workers, usually those of a host
     across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same *place* in their groups
 
-Between GPUs, nccl carries all of it. Workers with whole models get their parts by a reduce-scatter, and all-gather the results.
-In a sharded host, FSDP has made the parts already.
+Between GPUs, nccl carries all gradients. Workers with whole models get their parts by a reduce-scatter, and all-gather the
+results. In a sharded host, FSDP has made the parts already. `host_world.py` uses such lanes for rounds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from disttrain.worlds.groups import check_division
 from disttrain.worlds.site_world import SiteWorld
 from disttrain.worlds.world import Lane, World
 
@@ -28,11 +27,12 @@ class PartOwners:
         size: the processes of a group.
         number: the groups.
         num_parts: the parts into which a process cuts its gradients.
+        inside: for each group in this process, the lane of its members.
         across: for each place in this process, the lane to the other groups.
     """
 
     def __init__(self, inside: Sequence[Lane], across: Sequence[Lane], num_parts: int) -> None:
-        self._inside = [lane for lane in inside if len(lane.rows)]
+        self.inside = [lane for lane in inside if len(lane.rows)]
         self.across = {place: lane for place, lane in enumerate(across) if len(lane.rows)}
         self.size, self.number = inside[0].size, across[0].size
         self.num_parts = num_parts
@@ -43,8 +43,8 @@ class PartOwners:
             return {place: [each[:, 0] for each in tensors] for place in self.across}
         parts, sizes = joined(tensors), [each.shape[-1] for each in tensors]
         if len(parts) == 1:
-            return dict.fromkeys(self.across, self._inside[0].scatter_mean(parts).split(sizes, dim=-1))
-        means = torch.stack([lane.scatter_mean(own) for lane, own in zip(self._inside, parts.split(self.size), strict=True)])
+            return dict.fromkeys(self.across, self.inside[0].scatter_mean(parts).split(sizes, dim=-1))
+        means = torch.stack([lane.scatter_mean(own) for lane, own in zip(self.inside, parts.split(self.size), strict=True)])
         return {place: means[:, place].split(sizes, dim=-1) for place in self.across}
 
     def gather(self, results: Mapping[int, Sequence[Tensor]]) -> Sequence[Tensor]:
@@ -61,7 +61,7 @@ class PartOwners:
 
     def _gather_inside(self, results: ByPlace) -> Tensor:
         first, *others = results.values()
-        return self._inside[0].gather(torch.cat([first, *others]) if others else first)
+        return self.inside[0].gather(torch.cat([first, *others]) if others else first)
 
 
 def joined(tensors: Sequence[Tensor]) -> Tensor:
@@ -77,10 +77,23 @@ def owners_in(world: World, group_size: int) -> PartOwners | None:
     if not world.part.has_all_rows:
         assert isinstance(world, SiteWorld)
         return PartOwners([world.lane_inside("steps inside")], [world.lane("steps across", in_step=True)], num_parts=1)
-    if group_size == 1:
-        return None
+    return None if group_size == 1 else in_groups(world, group_size, num_parts=group_size, in_step=True)
+
+
+def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> PartOwners:
+    """Creates the lanes of groups of consecutive workers. ``in_step`` is that of ``World.lane``, for those between the groups."""
     check_division(world.size, group_size)
-    firsts, places = range(0, world.size, group_size), range(group_size)
-    inside = [world.lane(f"steps inside {first}", range(first, first + group_size), in_step=True) for first in firsts]
-    across = [world.lane(f"steps across place {place}", range(place, world.size, group_size), in_step=True) for place in places]
-    return PartOwners(inside, across, group_size)
+    inside, name = lanes_inside(world, group_size, "steps", in_step=True), "steps" if in_step else "rounds"
+    places = range(group_size)
+    across = [world.lane(f"{name} across place {place}", range(place, world.size, group_size), in_step) for place in places]
+    return PartOwners(inside, across, num_parts)
+
+
+def lanes_inside(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
+    firsts = range(0, world.size, group_size)
+    return [world.lane(f"{name} inside {first}", range(first, first + group_size), in_step) for first in firsts]
+
+
+def check_division(num_workers: int, size: int) -> None:
+    if num_workers % size:
+        raise ValueError(f"group_size={size} does not divide {num_workers} workers into equal groups")

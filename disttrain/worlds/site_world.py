@@ -10,8 +10,8 @@ Only the *leader*, the worker's rank 0, is connected to the other workers. The *
 - For any other exchange, the leader sends its own *row*, the tensor ``[1, b]`` that a worker contributes. It broadcasts the
   result to the followers.
 
-That relay is slow: it passes the leader's memory and one connection. So among fixed hosts of equal size, gradients go around it.
-Each process sends its own part to its *peers*, the processes at its place in the other hosts.
+That relay is slow: it passes the leader's memory and one connection. So among fixed hosts of equal size, gradients and updates go
+around it. Each process sends its own part to its *peers*, the processes at its place in the other hosts.
 
 All processes of a worker must make the same calls, and start the same jobs, in the same order.
 """
@@ -116,7 +116,7 @@ class SiteWorld(WorldWrapper):
         return self.site.from_leader(lambda: act(self.inner))
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
-        """Returns a lane of all workers. With ``in_step`` it connects the peers, if there are any; else the leader relays."""
+        """Returns a lane of all workers. Updates go to the peers, if there are any, and with ``in_step`` all messages do."""
         if ranks is not None:
             raise ValueError("sharded workers have no lanes for groups of them")
         if in_step and self.peers is not None:
@@ -124,7 +124,8 @@ class SiteWorld(WorldWrapper):
         if not (self.elastic and self._lanes):  # all lanes of an elastic run are one
             lane = self.inner.lane(name) if self.site.is_leader else _FollowersLane(self, name)
             assert isinstance(lane, TorchLane)
-            self._lanes.append(SiteLane(self, lane, channel=MAIN + 1 + len(self._lanes)))
+            kind = SiteLane if self.peers is None else PeersLane
+            self._lanes.append(kind(self, lane, channel=MAIN + 1 + len(self._lanes)))
         return self._lanes[-1]
 
     def _lane_of_peers(self, name: str, peers: SitePeers) -> Lane:
@@ -275,6 +276,47 @@ class SiteLane(WorldWrapper, Lane):
         whole = self.site.answer(lambda: exchange(self.inner, *wholes), self._channel, lambda *its: _as_plain(part_for(*its)))
         result = part_for(whole, 0)
         return result._replace(rows=result.rows.to(own[0].device))
+
+
+class PeersLane(SiteLane):
+    """A lane among equal hosts, which divide the model alike. Each process exchanges its part of an update with its peers.
+
+    That takes gloo, and a connection of its own. All small messages still pass the leader, so that the processes decide alike.
+    """
+
+    def __init__(self, world: SiteWorld, lane: TorchLane, channel: int) -> None:
+        super().__init__(world, lane, channel)
+        assert world.peers is not None
+        self._peers = world.peers.everybody.lane(f"parts of {lane.name}", world.peers.across)
+        self._peers.debug = world.debug
+
+    def start_pipelined(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self.start(job, *arguments)
+
+    def exchange_update(self, message: Message) -> Result:
+        if not message.codec.has_parameters:
+            return super().exchange_update(message)
+        header = message.header
+        if header.work is not None:  # the leader's counts, as in all other exchanges
+            message = message._replace(header=header._replace(work=self.once(lambda _: header.work)))
+        return self.with_whole(lambda peers: peers.exchange_update(message))
+
+    def with_whole(self, exchange: Callable[..., Result], *vectors: Tensor, codec: Codec = ONE_VECTOR) -> Result:
+        """Calls ``exchange`` in every process, with its peers and its own part of the ``vectors``."""
+
+        @wraps(exchange)
+        def job() -> Result:
+            own = self._peers.traffic = Traffic(coding=self.traffic.coding)
+            result = exchange(self._peers, *vectors)
+            self._count(own)
+            return result
+
+        return self._in_a_job(job)
+
+    def _count(self, own: Traffic) -> None:
+        """Counts the bytes of all the site's processes, whose parts differ in size."""
+        payload_bytes, wire_bytes = map(int, self.over_parts(torch.tensor([own.payload_bytes, own.wire_bytes], device="cpu")))
+        self.traffic.add(payload_bytes, wire_bytes)
 
 
 def _joined(codec: Codec, parts: Sequence[Tensor], layouts: Sequence[Layout], layout: Layout) -> Tensor:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -190,11 +190,22 @@ class TorchWorld(World):
         def call() -> Tensor:
             self._check_order(name, x)
             through_host = x.is_cuda and not self.has_nccl
-            send = (lambda x: primitive(self._pinned(x)).to(x.device, non_blocking=True)) if through_host else primitive
+            send = partial(self._through_the_host, name, primitive) if through_host else primitive
             return super(TorchWorld, self)._call(name, x, wire_bytes, send)
 
         call.__qualname__ = name  # for traces and messages
         return self._blocking(call)
+
+    def _through_the_host(self, name: str, primitive: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
+        """Runs a primitive by gloo for a tensor on a GPU. This worker's own row of a gather need not be copied back."""
+        result = primitive(self._pinned(x))
+        if name != "gather":
+            return result.to(x.device, non_blocking=True)
+        rows = x.new_empty(result.shape)
+        rows[0, self.rank] = x[0]
+        for others in (slice(0, self.rank), slice(self.rank + 1, self.size)):
+            rows[0, others].copy_(result[0, others], non_blocking=True)
+        return rows
 
     def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
         """Runs a primitive, and counts its time as exposed."""

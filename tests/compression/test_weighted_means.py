@@ -12,7 +12,7 @@ from disttrain.core.parameters import Layout, Unit
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import OneByteConfig
 from disttrain.worlds import ElasticWorld, StackedWorld
-from disttrain.worlds.groups import Groups
+from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.messages import Floats, Header, Message
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 
@@ -74,7 +74,8 @@ def test_impossible_work_is_refused(bad):
 def test_a_group_counts_by_the_work_of_its_members():
     world, x = StackedWorld(6), vectors(3)
     weights = world.weigh(torch.tensor([1, 2, 0, 4, 5, 9]), group_size=2)
-    mean = Groups(world, 2).mean(weights.scaled(x.repeat_interleave(2, 0), world.positions // 2))
+    groups = HostWorld(world, 2)
+    mean = groups.mean(weights.scaled(x, groups.positions))
     torch.testing.assert_close(mean[0], slow_mean(x, [3, 4, 14]))
     assert weights.shares == [3 / 21, 4 / 21, 14 / 21]
 

@@ -13,6 +13,8 @@ processor, their matrices end up to 0.14 away. AdamW steps their biases, so thes
 CUT_ANEW = dict.fromkeys([("3c59eab", "sharded_hosts_econtrol"), ("3c59eab", "sharded_hosts_delay")], 0.2)
 """The limit for runs whose gradients are now cut into other parts, which round differently in two bits. `test_sharded_hosts.py`
 compares their states and losses."""
+ROUNDS_CUT_ANEW = {("3c59eab", "whole_hosts_co2"): 0.2}
+"""The same for deltas. `test_rounds_in_groups.py` compares the states."""
 
 
 def distance(one, other, suffix=""):
@@ -25,6 +27,6 @@ def assert_ends_as_stored(result, release, name, begun):
     expected = HERE / release / "expected" / f"{name}.safetensors"
     off = distance(result, expected) / distance(HERE / release / begun, expected)
     print(f"{release} {name}: off by {off:.2g}")
-    assert off <= (UNGUARDED | CUT_ANEW).get((release, name), NEAR)
+    assert off <= (UNGUARDED | CUT_ANEW | ROUNDS_CUT_ANEW).get((release, name), NEAR)
     if (release, name) in UNGUARDED:
         assert distance(result, expected, "bias") <= NEAR * distance(HERE / release / begun, expected, "bias")

@@ -87,10 +87,10 @@ def refusal(config, directory, *overrides):
     return str(error.value)
 
 
-def test_another_number_of_workers_cannot_go_on_with_divided_data(launched, config, tmp_path):
+def test_another_number_of_workers_partitions_the_samples_anew(launched, config, tmp_path):
     launched(2, train, config, tmp_path / "run", "training.stop_after=5")
-    message = launched(1, refusal, config, tmp_path / "run", "training.resume=auto")[0]
-    assert "partition.name=shards each worker has samples of its own, so their number must stay" in message
+    launched(1, train, config, tmp_path / "run", "training.resume=auto")
+    assert "this run has 1. So the samples are partitioned anew" in (tmp_path / "run/logs/console.log").read_text()
 
 
 @pytest.mark.parametrize(

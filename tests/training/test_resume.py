@@ -119,11 +119,13 @@ def test_another_number_of_workers_continues_a_replicated_run(launched, tmp_path
     assert summary["validation_loss"] == pytest.approx(straight["validation_loss"], rel=1e-5)
 
 
-def test_another_number_of_workers_is_refused_where_each_has_its_own_model(launched, tmp_path):
-    config = write_config(tmp_path)
-    launched(2, train, config, tmp_path / "run", "strategy.name=local", "training.stop_after=10")
-    message = launched(1, refusal, config, tmp_path / "run", "strategy.name=local", "training.resume=auto")[0]
-    assert "is of 2 workers, this run has 1" in message
+def test_fewer_workers_that_never_talk_go_on_with_their_own_models_and_another_batch(launched, tmp_path):
+    config, local = write_config(tmp_path), "strategy.name=local"
+    launched(2, train, config, tmp_path / "run", local, "training.stop_after=10")
+    ((_, output),) = launched(1, resumed_with_output, config, tmp_path / "run", local, "training.batch_size=6")
+    assert "note: the checkpoint is of 2 workers, and this run has 1" in output
+    assert "note: training.batch_size is 6 now" in output
+    assert "continuing from step 10" in output
 
 
 def refusal(config, directory, *overrides):

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from disttrain import Run
 from disttrain.tasks.models import four_bits
+from tests.fake_ddp import ddp_on_fake_gpus
 from tests.fake_nccl import gpus_with_nccl
 from tests.tasks.models import pretrained
 from tests.training.host_runs import SHARDED, in_turn, records, succeed
@@ -116,3 +117,25 @@ def careless():
 
 def test_the_fake_notices_other_threads_and_tensors_from_a_cpu(launched):
     assert launched(1, careless) == [[("allreduce_", ("torch.float32 3",), "other")]]
+
+
+def whole_models_on_gpus(config, folder, runs):
+    with gpus_with_nccl() as gpu, ddp_on_fake_gpus():
+        succeed([in_turn(config, folder, runs, (2, 2))])
+    return gpu.messages
+
+
+@pytest.mark.parametrize("strategy", ["co2, keeps_progress: true, fits_link: false, period: 2", "gossip, period: 2"])
+def test_the_rounds_of_hosts_with_whole_models_take_nccl_only_inside_and_in_the_loops_order(launched, tmp_path, strategy):
+    config = write_config(tmp_path)
+    settings = (*SHORT, "model.layers=1", "training.precision=fp32", f"strategy={{name: {strategy}}}")
+    runs = [("gpus", GPU, *settings, each) for each in ("training.stop_after=3", "training.resume=auto")]
+    messages = launched(4, whole_models_on_gpus, config, tmp_path, runs)
+    for host in ((0, 1), (2, 3)):
+        first, second = ([each for each in messages[rank] if each.ranks == host] for rank in host)
+        assert first == second
+        assert "_allgather_base_" in {each.operation for each in first}
+    assert {each.thread for own in messages for each in own} == {"MainThread"}
+    assert not [each for own in messages for each in own if each.ranks in ((0, 2), (1, 3))]
+    succeed(launched(4, in_turn, config, tmp_path, [("cpus", *settings)], (2, 2)))
+    assert records(tmp_path / "gpus", "validation_loss") == pytest.approx(records(tmp_path / "cpus", "validation_loss"), rel=1e-2)

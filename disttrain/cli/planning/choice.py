@@ -164,9 +164,7 @@ class ForecastInputs(NamedTuple):
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
         load, step = self.load, self.step_microseconds
-        rounds = decide(load, self._speed_under(load), step, step, may_average_gradients)
-        is_relayed = self.is_sharded and self.devices > 1  # it adapts its rounds to the time that they take through the leader
-        return _rounds_of_hosts(self) if rounds is not None and is_relayed else rounds
+        return decide(load, self._speed_under(load), step, step, may_average_gradients)
 
     def without(self, number: int) -> "ForecastInputs":
         """Returns the situation without worker ``number``. The other workers divide the same batch."""

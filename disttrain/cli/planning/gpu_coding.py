@@ -59,7 +59,7 @@ def _joins_parts(config: StrategyConfig, host: Host) -> bool:
 
 def _exchange(config: StrategyConfig, layout: Layout, messages: Messages, host: Host) -> Kernels:
     own = layout.numel / num_parts_of(config, host)
-    joining = JOINING_BYTES * layout.numel if _joins_parts(config, host) else 0
+    joining = JOINING_BYTES * layout.numel if num_parts_of(config, host) > 1 and not host.is_sharded else 0
     if not isinstance(config, CompressedMeanConfig) or config.compressor.is_linear:
         return Kernels(PLAIN_LAUNCHES * len(messages.portions), PLAIN_BYTES * own + joining)
     states = len(config.feedback.local + config.feedback.shared)

@@ -5,10 +5,6 @@ from typing import NamedTuple
 
 from disttrain.cli.planning import gpu_costs
 
-RELAY_COPIES_OUT, RELAY_COPIES_BACK = 5, 7
-"""How often the leader of a sharded host copies what it sends, and what it receives. It packs or unpacks each follower's message,
-and joins or cuts the parts: see `worlds/site_world.py` and `worlds/packing.py`."""
-
 
 class Host(NamedTuple):
     """The default is one process on a CPU. Only its link limits it, as runs over emulated links have shown."""
@@ -32,19 +28,19 @@ class Host(NamedTuple):
         """The rate that nccl reaches over TCP, however fast the link is."""
         return max(gpu_costs.ETHERNET_BYTES_PER_SECOND.values()) if self.has_gpus else inf
 
+    @property
+    def _processes_of_a_worker(self) -> int:
+        return self.devices // self.workers
+
     def gloo_seconds(self, wire_bytes: int) -> float:
-        """Returns the least time in which one process sends these bytes by gloo, also over the loopback."""
-        return wire_bytes / gpu_costs.GLOO_BYTES_PER_SECOND if self.has_gpus or self.devices > 1 else 0.0
+        """Returns the least time in which a worker sends these bytes by gloo. Each of its processes has a connection."""
+        seconds = wire_bytes / self._processes_of_a_worker / gpu_costs.GLOO_BYTES_PER_SECOND
+        return seconds if self.has_gpus or self.devices > 1 else 0.0
 
     def staging_seconds(self, sent_bytes: int, received_bytes: int) -> float:
-        """Returns the time for which a message of gloo passes the host's memory. In a sharded host, the leader relays it."""
-        both = sent_bytes + received_bytes
-        seconds = both / gpu_costs.PCIE_BYTES_PER_SECOND["pageable"] if self.has_gpus else 0.0
-        if not self.is_sharded:
-            return seconds
-        copied = RELAY_COPIES_OUT * sent_bytes + RELAY_COPIES_BACK * received_bytes
-        of_followers = (self.devices - 1) / self.devices
-        return seconds / self.devices + of_followers * (copied / gpu_costs.HOST_BYTES_PER_SECOND + self.gloo_seconds(both))
+        """Returns the time for which a worker's message of gloo passes the host's memory."""
+        seconds = (sent_bytes + received_bytes) / self._processes_of_a_worker / gpu_costs.PCIE_BYTES_PER_SECOND["pageable"]
+        return seconds if self.has_gpus else 0.0
 
 
 ONE_PROCESS = Host()

@@ -46,10 +46,10 @@ def group_size_of(config: StrategyConfig, host: Host) -> int:
 
 
 def num_parts_of(config: StrategyConfig, host: Host) -> int:
-    """Returns the number of processes that divide the coding, and its state. In a group, rounds divide neither."""
+    """Returns the number of processes that divide the coding, and its state."""
     if host.is_sharded:
         return host.devices
-    return group_size_of(config, host) if isinstance(config, InGroupsConfig) else 1
+    return group_size_of(config, host)
 
 
 def sends_by_parts(config: StrategyConfig, host: Host) -> bool:
@@ -82,7 +82,7 @@ def messages_of(config: StrategyConfig, layout: Layout, num_hosts: int, host: Ho
 def _has_two_phases(config: StrategyConfig, layout: Layout, senders: int, host: Host) -> bool:
     if isinstance(config, CompressedConfig):
         return isinstance(exchange_between(config, layout, num_parts_of(config, host), senders), TwoPhase)
-    if isinstance(config, CompressedMeanConfig) and not host.is_sharded:  # a leader that relays rounds gathers them
+    if isinstance(config, CompressedMeanConfig):
         return isinstance(CompressedMean(config).exchange_for(layout.units, senders, config.reducer), TwoPhase)
     return False
 

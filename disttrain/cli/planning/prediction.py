@@ -31,7 +31,6 @@ from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import delays_gradients, late_gradients_of, rounds_of
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.hosts import Hosts
-from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import InFlight, Lane, World, members_of, row_bytes
@@ -369,12 +368,6 @@ class Recording:
         self._counted_bytes = sent
 
 
-class _RelayedPart(ModelPart):
-    """Makes a strategy choose its exchange as it does if the leader of a sharded worker relays its messages."""
-
-    is_joined = True
-
-
 class EventRecordingWorld(AbsentLane):
     """A fake world that records every exchange as an event. It has one worker, and assumes that all peers send the same.
 
@@ -395,8 +388,6 @@ class EventRecordingWorld(AbsentLane):
         world = cls(num_hosts * host.workers, Recording(host))
         if host.workers > 1:
             world.hosts = Hosts.of([worker // host.workers for worker in range(world.size)], rank=0)
-        if host.is_sharded:
-            world.part = _RelayedPart()
         return world
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
@@ -417,17 +408,16 @@ class EventRecordingWorld(AbsentLane):
         return flight
 
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
-        """A primitive that is called outside a job is waited for at once."""
+        """A primitive that is called outside a job is waited for at once. What stays inside a host counts as computing."""
+        if _is_inside_a_host(self):
+            return primitive(x)
         if self._recording.exchange is None:
             return self.start(self._call, name, x, wire_bytes, primitive).take()
         result = super()._call(name, x, wire_bytes, primitive)
         by_gloo = 0.0 if self._host.has_gpus and self._in_step else self._host.gloo_seconds(wire_bytes or 0)
         staging = 0.0 if self._in_step else self._host.staging_seconds(row_bytes(x), row_bytes(result))
-        if not _is_inside_a_host(self):
-            num_hosts = len(set(self.hosts.numbers)) or self.size
-            self._recording.add(HOPS[name](num_hosts) if name in HOPS else bool(wire_bytes), by_gloo, staging)
-        elif not self._in_step:  # the mean of a step's gradients inside a host belongs to the step's time
-            self._recording.add(0, 0.0, by_gloo + staging)
+        num_hosts = len(set(self.hosts.numbers)) or self.size
+        self._recording.add(HOPS[name](num_hosts) if name in HOPS else bool(wire_bytes), by_gloo, staging)
         return result
 
     def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:

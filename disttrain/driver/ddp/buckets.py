@@ -1,4 +1,6 @@
-"""Finds each parameter's gradient in a bucket of DDP."""
+"""Finds each parameter's gradient in a bucket of DDP, and remembers the buckets for a resumed run."""
+
+from collections.abc import Sequence
 
 import torch.distributed as dist
 from torch import Tensor
@@ -14,3 +16,31 @@ def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-
     """
     pairs = zip(bucket.gradients(), bucket.parameters(), strict=True)
     return [each.as_strided(each.shape, parameter.stride()) if is_permuted(parameter) else each for each, parameter in pairs]
+
+
+class SavedBuckets:
+    """Lets the first pass of a resumed run sum its gradients in the order of an undisturbed run.
+
+    An all-reduce of more than two workers adds an entry's terms in an order that depends on its place in the message. And DDP
+    has a single bucket in its first pass, and its lasting ones only from the second on.
+
+    Attributes:
+        numbers: for each of the lasting buckets, the numbers of its parameters in the strategy's layout.
+    """
+
+    def __init__(self) -> None:
+        self.numbers: list[list[int]] = []
+        self._of_this_pass: list[list[int]] = []
+
+    def note(self, numbers: list[int], is_last: bool) -> None:
+        """Notes a bucket of a pass after the first."""
+        self._of_this_pass.append(numbers)
+        if is_last:
+            self.numbers, self._of_this_pass = self._of_this_pass, []
+
+    def divide(self, numbers: list[int], gradients: Sequence[Tensor]) -> list[list[Tensor]] | None:
+        """Returns the ``gradients`` of the first pass by the saved buckets; None if these have other parameters."""
+        if sorted(numbers) != sorted(number for bucket in self.numbers for number in bucket):
+            return None
+        by_number = dict(zip(numbers, gradients, strict=True))
+        return [[by_number[number] for number in bucket] for bucket in self.numbers]

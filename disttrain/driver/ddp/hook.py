@@ -18,7 +18,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from disttrain.driver.ddp.buckets import gradients_in
+from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in
 from disttrain.driver.gradient_jobs import GradientJobs, least_entries
 from disttrain.driver.model_state.weights import ExtraParameters
 from disttrain.strategies.base import Strategy
@@ -29,6 +29,8 @@ from disttrain.worlds.world import Lane
 
 DDPS_MEGABYTES = 25
 """The size of torch's buckets by default."""
+PASSES_TO_LASTING_BUCKETS = 4
+"""DDP lays its buckets out anew after its first pass, and later with ``static_graph``."""
 
 
 class GradientHook:
@@ -62,6 +64,7 @@ class GradientHook:
         skips_buckets: bool = False,
     ) -> None:
         self._skips_buckets = skips_buckets
+        self.saved_buckets = SavedBuckets()
         self._strategy, self._world, self._own_factor = strategy, world, own_factor
         self.lay_out(parameters)
         self._pass: tuple[GradientJobs, torch.futures.Future[Tensor]] | None = None  # until its last job has started
@@ -75,6 +78,7 @@ class GradientHook:
     def lay_out(self, parameters: dict[str, nn.Parameter]) -> None:
         """Looks up the place of each parameter in the strategy's vector. Call it again when the vector has grown."""
         self._units = {id(parameters[unit.name]): unit for unit in self._strategy.layout.units}
+        self._numbers = {key: number for number, key in enumerate(self._units)}
 
     def follow(self, optimizer: Optimizer, ignored: Iterable[Tensor]) -> None:
         """Also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
@@ -155,11 +159,29 @@ class GradientHook:
     def _start(self, bucket: Any) -> torch.futures.Future[Tensor]:
         lane, buffer = self._strategy.gradients, bucket.buffer()
         if lane is None:
-            return self._lane.start_mean_(buffer)  # torch's own asynchrony
+            return self._start_mean(bucket)
         done = self._hand_over(lane, bucket.parameters(), gradients_in(bucket))
         if self._skips_buckets:
             self._end_the_pass()
         return done.then(partial(_buffer_after, buffer))
+
+    def _start_mean(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        """Starts torch's own all-reduce. Only the first pass of a resumed run waits for it, once for each saved bucket."""
+        world, buffer, passes = self._lane, bucket.buffer(), self.exchanges - bucket.is_last()
+        if passes >= PASSES_TO_LASTING_BUCKETS or world.size <= 2 or buffer.is_sparse:
+            return world.start_mean_(buffer)
+        numbers = [self._numbers.get(id(parameter), -1) for parameter in bucket.parameters()]
+        if passes:
+            self.saved_buckets.note(numbers, bucket.is_last())
+        divided = None if passes else self.saved_buckets.divide(numbers, [each.view(-1) for each in bucket.gradients()])
+        if divided is None:
+            return world.start_mean_(buffer)
+        for gradients in divided:
+            mean = world.start_mean_(torch.cat(gradients)).wait()
+            torch._foreach_copy_(gradients, mean.split([len(each) for each in gradients]))
+        done: torch.futures.Future[Tensor] = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else [])
+        done.set_result(buffer)
+        return done
 
     def _hand_over(self, lane: Lane, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> torch.futures.Future[Tensor]:
         """Returns a future that completes when the gradients of the whole pass are overwritten by their means."""

@@ -119,7 +119,7 @@ class ShardedSite(ShardedBase):
 
     @property
     def _relayed(self) -> tuple[ShardedPart, DividedState]:
-        """The part and state of a site whose leader relays, as in every elastic run and under a strategy with rounds."""
+        """The part and state of a site whose processes own whole parameters, as in every elastic run and with rounds."""
         assert isinstance(self._part, ShardedPart)
         assert isinstance(self._state, DividedState)
         return self._part, self._state
@@ -334,8 +334,8 @@ class ShardedSite(ShardedBase):
         if isinstance(self._trials, ShardedTrialSteps):
             self._trials.to_the_strategy()
 
-    def pieces(self) -> dict[str, Tensor]:
-        return self._state.pieces()
+    def pieces(self, with_local: bool = True) -> dict[str, Tensor]:
+        return self._state.pieces() if with_local else self._relayed[1].pieces_of(self.strategy.shared)
 
     def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
         return self._state.own_pieces(saved)
@@ -348,8 +348,8 @@ class ShardedSite(ShardedBase):
         waits = isinstance(self._exchanger, BackwardGradients) and self._exchanger.waits_for_the_step
         return super().own_state() | ({"waits_for_the_step": True} if waits else {})
 
-    def small_state(self) -> dict[str, Tensor]:
-        return self._state.small(self.strategy.shared | self.strategy.local)
+    def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
+        return self._state.small(self.strategy.shared | (self.strategy.local if with_local else {}))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         if not self.strategy.replicated and "sharded" not in state_dict.get("optimizer", {}):

@@ -69,8 +69,8 @@ class ShardedBase(Attachment):
     def frozen(self) -> Mapping[str, Tensor]:
         return self._model.one_by_one(self._model.frozen)
 
-    def pieces(self) -> dict[str, Tensor]:
-        """Returns the strategy's state for the parameters or shards that this process owns."""
+    def pieces(self, with_local: bool = True) -> dict[str, Tensor]:
+        """Returns the strategy's state, or only what is shared, for the parameters or shards that this process owns."""
         return {}
 
     def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
@@ -80,7 +80,7 @@ class ShardedBase(Attachment):
     def take_server_errors(self, saved: Pieces) -> None:
         """Restores the errors of two phases that are not among :meth:`own_pieces`, after all other pieces."""
 
-    def small_state(self) -> dict[str, Tensor]:
+    def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
         """Returns the rest of the strategy's state, which is equal in all processes."""
         return {}
 

@@ -29,12 +29,10 @@ from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.around import WorldWrapper
-from disttrain.worlds.groups import Average, Groups
+from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.world import World
 
 
 class _OwnRows(ModelPart):
@@ -50,23 +48,6 @@ class _OwnRows(ModelPart):
 
     def norms(self, **vectors: Tensor) -> dict[str, float]:
         return {}
-
-
-class _GroupsOfRows(Groups):
-    """Groups whose members each have different rows, and exchange them with the workers of the same rank in the other groups."""
-
-    @property
-    def vectors(self) -> int:  # type: ignore[override]
-        return self.size
-
-    def between(self) -> World:
-        return next(lane for lane in self.across if len(lane.rows))
-
-    def mean(self, x: Tensor, average: Average | None = None) -> Tensor:
-        return self.mean_of_shards(x, average)
-
-    def wire_bytes(self, numel: int, element_size: int) -> int:
-        return all_reduce_wire_bytes(numel * element_size, self.number)
 
 
 class ShardedAttachment(Attachment):
@@ -195,8 +176,8 @@ def attach_sharded(
     """
     check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad])
     sync_initial_state(module, world)
-    strategy.groups = _GroupsOfRows(world, rounds_of(strategy).group_size)
-    lane = strategy.groups.own_steps
+    strategy.groups = HostWorld(world, rounds_of(strategy).group_size, has_shards=True)
+    lane = strategy.groups.inside[0]
     assert isinstance(lane, TorchWorld)
     whole = _shell_of(module)
     shard(module, lane, rounded)

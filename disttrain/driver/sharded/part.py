@@ -34,8 +34,6 @@ class ShardedPart(ModelPart):
         x: ``[1, d]``, a copy of the parameters that this process owns, as of their last :meth:`read`.
     """
 
-    is_joined = True
-
     def __init__(self, module: nn.Module, config: StrategyConfig, site: ShardGroup) -> None:
         self.site = site
         self.model = ShardedModel(module, site)
@@ -49,6 +47,7 @@ class ShardedPart(ModelPart):
         self.read()
 
     def show_to(self, world: SiteWorld) -> None:
+        self.is_joined = world.peers is None
         world.divide(self, self.division.whole, self.division.kept)
 
     def read(self, fragment: int | None = None) -> None:

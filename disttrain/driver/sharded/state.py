@@ -79,7 +79,10 @@ class DividedState:
 
         Their names are the same in any division.
         """
-        pieces, states = {}, self._strategy.shared | self._strategy.local
+        return self.pieces_of(self._strategy.shared | self._strategy.local)
+
+    def pieces_of(self, states: States) -> dict[str, Tensor]:
+        pieces = {}
         for name, blocks in self._divided(states).items():
             kind = name if blocks is None else name.partition(".")[0]  # the rest is the fragment's number
             for (parameter, fragment, repeat), place in columns(self._division.kept[self._site.rank], blocks)[0].items():

@@ -108,7 +108,7 @@ class Choice(NamedTuple):
         )
 
 
-class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace, ThinLink):
+class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
     """The strategy ``auto``: a ``thin_link`` that changes its own period and delay, or replaces rounds by averaged gradients.
 
     Threads: :meth:`average`, ``Reporter.gather_reports`` and the probe of the link run as jobs on the lane. All other methods run
@@ -528,6 +528,20 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
         self._broadcast_weights()
         return self.evaluation()
 
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
+        """Chooses again, because other hosts have another link."""
+        reset = super().adopt(saved)
+        self._reports.drop()
+        self._take(Gradients.EXACT)
+        self._choice.copy_(torch.tensor([Choice(since=self.steps, probe_at=self.steps + FIRST_STEPS)], device=CPU))
+        if self._is_alone:
+            self._update_choice(mode=ExchangeMode.GRADIENTS, probe_at=0, workers=1)
+        return f"{reset}, and auto chooses again"
+
+    @property
+    def equal_workers(self) -> int:
+        return self.world.size if self.gradients_due and self.steps > self.choice.since else 1
+
     def settle(self) -> None:
         super().settle()
         self._reports.settle(waits=self.backlog is None, site=self.world.site)
@@ -550,11 +564,11 @@ class Auto(DelegatesGradients, HasArrangement, MayDelayGradients, ReducesInPlace
         own = {"may_compress": self._may_compress, "may_delay": self._may_delay, "full_errors": self._has_full_errors}
         if self.shards is not None:
             own |= {"has_peers": True, "needs_peers": self.gradients_due}
-        return inner | {"way": int(self._estimates.way)} | {name: int(each) for name, each in own.items()}
+        return super().arrangement | inner | {"way": int(self._estimates.way)} | {name: int(each) for name, each in own.items()}
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
         """A run of an earlier release keeps its choices. Up to 0.3.0, the ways had other numbers, under another name."""
-        if self.shards is None and saved.get("needs_peers"):
+        if self.shards is None and saved.get("needs_peers") and not self._is_alone:
             raise UserError("auto has been averaging gradients between sharded hosts, which needs equally many processes on "
                             "each: resume on such hosts, or start from the weights by training.initial_weights")  # fmt: skip
         if self.shards is not None and not saved.get("has_peers"):  # it has had only rounds to choose from

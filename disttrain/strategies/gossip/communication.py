@@ -34,7 +34,7 @@ from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.quantities import Size
 from disttrain.strategies.topology import Mixing
 from disttrain.worlds.messages import Codec
-from disttrain.worlds.world import Lane
+from disttrain.worlds.world import World
 
 BLOCK, AT_ONCE = 2**10, 2**20
 """The entries that are summed as one block, and the entries that are squared at a time, to save memory."""
@@ -69,7 +69,7 @@ class Trigger:
         estimate = known.residual + (num_workers - 1) / num_workers * moved
         return estimate / over_parts(squared_length(x)).clamp(min=torch.finfo(torch.float64).tiny) if self.relative else estimate
 
-    def exchange(self, lane: Lane, x: Tensor, mixing: Mixing, estimate: Tensor, codec: Codec) -> tuple[Tensor, Tensor]:
+    def exchange(self, lane: World, x: Tensor, mixing: Mixing, estimate: Tensor, codec: Codec) -> tuple[Tensor, Tensor]:
         """Exchanges models ``x [L, b]`` with distant peers; returns theirs ``[L, k, b]``, and weights ``[L, k]``."""
         theirs = lane.exchange(estimate, mixing)[..., 0]
         far = ~((estimate + theirs) / 2 < self.threshold**2).cpu()  # NaN counts as far, so that it is exchanged and ends the run

@@ -6,7 +6,7 @@ Mixing is the addition of flows, x_i ← x_i + Σ_j w_ij (x_j − x_i). Both end
 same two vectors. So the sum over all workers is preserved, up to rounding, even if one end adds its flow later.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import lru_cache
 from typing import ClassVar, NamedTuple
@@ -15,10 +15,11 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.bounded_mean import bounded_mean, sent_entries
+from disttrain.compression.bounded_mean import sent_entries
 from disttrain.compression.peers import Peers
+from disttrain.compression.vector_parts import Uncut, VectorParts
 from disttrain.core.parameters import Layout
-from disttrain.strategies.base import StrategyConfig, share_of_ddp
+from disttrain.strategies.base import MERGED, StrategyConfig, share_of_ddp
 from disttrain.strategies.gossip.communication import (
     AlwaysConfig,
     CommunicationConfig,
@@ -37,11 +38,9 @@ from disttrain.strategies.topology import (
     Topology,
     TopologyConfig,
     check_keeps_mean,
-    in_sites,
 )
-from disttrain.worlds.groups import Groups
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
-from disttrain.worlds.traffic import all_reduce_wire_bytes
+from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
 
 
@@ -69,6 +68,10 @@ class Gossip(InRounds):
     :meth:`flows` and :meth:`_message`. A job returns the flows, and never changes the parameters. :meth:`mixing_after` and
     :meth:`build_topology` change no state, because in an elastic run both threads call them. All other methods run in the
     training loop's thread.
+
+    Attributes:
+        between: the world whose workers are peers: the lane, or that of the groups.
+        parts: what this process sends of its workers' models. Exchanges and their flows have only that.
     """
 
     vectors_sent = 1
@@ -85,15 +88,16 @@ class Gossip(InRounds):
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        self.groups = Groups(world, self.group_size) if self.group_size > 1 else None
         self.lane = world.lane("gossip")
+        self.between = self.groups or self.lane
+        self.parts = Uncut(layout, world.part.whole(layout)) if self.groups is None else VectorParts(layout, self.groups)
         self._dtype, self._sent_dtype = x.dtype, torch.float16 if self.half_precision and x.element_size() > 2 else x.dtype
-        self._peers = Peers.of(self.lane, self.vectors_sent)
-        self.topology = self.build_topology(self._peers.planned // self.group_size)
+        self._peers = Peers.of(self.between, self.vectors_sent)
+        self.topology = self.build_topology(self._peers.planned)
         if self.trigger is not None:
-            self.trigger.begin(x)
+            self.trigger.begin(self.parts.own(x))
         self._schedule = self.config.communication.fitted(self.context.total_steps, self.period, *self._costs)
-        self._peer_distance = x.new_zeros(len(x), 1)
+        self._peer_distance = x.new_zeros(len(self.between.ids), 1)
         self._sent_by_all = torch.zeros(1, 1, dtype=torch.int64, device="cpu")
 
     def before_step(self) -> bool:
@@ -119,6 +123,14 @@ class Gossip(InRounds):
         self.settle()
         self.x.copy_(self._peers.common)
         self.restart(self.x)
+
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
+        """Merges the models, because a worker's further state only makes sense together with its peers'."""
+        self.x.copy_(self._merge())
+        self.open()
+        if self.trigger is not None:
+            self.trigger.begin(self.parts.own(self.x))
+        return MERGED
 
     def build_topology(self, size: int) -> Topology:
         return self.config.topology.build(size, self.seed)
@@ -160,7 +172,6 @@ class Gossip(InRounds):
     def start(self, mixing: Mixing, x: Tensor) -> InFlight:
         """Starts to exchange vectors ``x [L, c·d]``, whose first d entries are parameters; ``x`` is lent until :meth:`land`."""
         self.count(mixing)
-        mixing = in_sites(mixing, self.group_size) if self.group_size > 1 else mixing
         if self.trigger is None:
             return self.lane.start(self._flows, x, mixing, self.steps, self._describe())
         return self.lane.start(self._triggered_flows, x, mixing, self.trigger, self.trigger.known)
@@ -196,17 +207,17 @@ class Gossip(InRounds):
 
     def _triggered_flows(self, x: Tensor, mixing: Mixing, trigger: Trigger, known: Known) -> Flows:
         """Runs on the lane: like :meth:`_flows`, but only pairs that the ``trigger`` finds far apart exchange models."""
-        own = x[:, : self.layout.d]
-        estimate = trigger.estimate(own, known, self.topology.size, self.lane.over_parts)
+        own = x[:, : self.parts.layout.d]
+        estimate = trigger.estimate(own, known, self.topology.size, self.between.over_parts)
         part = self._message(x)
-        received, weights = trigger.exchange(self.lane, part, mixing, estimate, Vectors(self.vectors_sent))
+        received, weights = trigger.exchange(self.between, part, mixing, estimate, Vectors(self.vectors_sent))
         flow, distance = self.flows(part, [(slice(None), received)], weights)
-        mixed = own + flow[:, : self.layout.d]
+        mixed = own + flow[:, : own.shape[1]]
         known = trigger.measured(mixed, self.lane.over_parts(distance), weights, known, self.topology.size)
         return Flows(flow, distance, learned=(known, estimate))
 
     def flows(self, x: Tensor, received: Iterable[tuple[slice, Tensor]], weights: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the flows for vectors ``x [L, b]``, and the distances; in groups, joins the members' parts.
+        """Returns the flows for vectors ``x [L, b]``, and the distances.
 
         ``received`` has some rows at a time, and their peers' vectors ``[r, k, b]``, which are overwritten. Both ends of a pair
         give the difference the same weight, one of ``weights [L, k]``; 0 where a worker had no peer.
@@ -217,19 +228,16 @@ class Gossip(InRounds):
             for place in range(theirs.shape[1]):
                 # Separate operations, each with its own rounding: fused kernels round differently at the end of a row.
                 difference, weight = theirs[:, place].to(flow).sub_(x[rows]), weights[rows, place : place + 1]
-                distance[rows] += squared_length(difference[:, : self.layout.d]).to(flow) * (weight != 0)
+                distance[rows] += squared_length(difference[:, : self.parts.layout.d]).to(flow) * (weight != 0)
                 peers[rows] += weight != 0
                 flow[rows] += difference.mul_(weight)
         distance = torch.where(peers > 0, distance / peers.clamp(min=1), -1.0)
-        if self.groups is None:
-            return flow, distance
-        members = self.groups.gather(torch.cat([flow, distance], dim=1))  # bitwise identical on all members
-        return members[..., :-1].flatten(1)[:, : self.layout.d].contiguous(), members[..., -1].sum(1, keepdim=True)
+        return flow, distance if self.groups is None else self.groups.over_parts(distance)
 
     def _message(self, x: Tensor) -> Tensor:
         """Returns what each worker sends of ``x``. Its flows come from that too, so rounding does not change the sum."""
-        part, largest = x if self.groups is None else self.groups.own_part(x), torch.finfo(self._sent_dtype).max
-        return part if self._sent_dtype == self._dtype else part.to(self._sent_dtype).clamp_(-largest, largest)
+        largest = torch.finfo(self._sent_dtype).max
+        return x if self._sent_dtype == self._dtype else x.to(self._sent_dtype).clamp_(-largest, largest)
 
     # --- results, state and descriptions -----------------------------------------------------------------------------
 
@@ -242,13 +250,15 @@ class Gossip(InRounds):
         return self.lane if self.config.merge else None
 
     def finish(self) -> Tensor:
-        if not self.config.merge:
-            return self.evaluation()
-        return self.lane.start(self._merged, self.x, self._describe()).take()
+        return self._merge() if self.config.merge else self.evaluation()
+
+    def _merge(self) -> Tensor:
+        """Returns the mean ``[1, d]`` of all workers' parameters."""
+        return self.parts.whole(self.lane.start(self._merged, self.parts.own(self.x), self._describe()).take())
 
     def _merged(self, x: Tensor, header: Header) -> Tensor:
-        """Runs on the lane: returns the mean ``[1, d]`` of all workers' parameters."""
-        return self._peers.merge(x, header) if self.groups is None else self.groups.mean(x, bounded_mean)
+        """Runs on the lane."""
+        return self._peers.merge(x, header)
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -267,21 +277,20 @@ class Gossip(InRounds):
 
     @property
     def message_bytes(self) -> int:
-        return self.vectors_sent * self.world.part.whole(self.layout).d * self._sent_dtype.itemsize
+        return self.vectors_sent * self._entries_sent * self._sent_dtype.itemsize
+
+    @property
+    def _entries_sent(self) -> int:
+        """The entries of the model that one worker sends."""
+        return self.parts.of_the_host.d // self.group_size
 
     @property
     def _costs(self) -> tuple[int, int]:
         """Bytes that a worker sends in a round in which all pairs exchange, and for the merge at the end."""
-        d, entry, messages = self.world.part.whole(self.layout).d, self.x.element_size(), self.topology.fan_out
-        if self.groups is None:
-            round_bytes = messages * self.message_bytes
-            merge_bytes = all_reduce_wire_bytes(sent_entries(d, self.world.size) * entry, self.world.size)
-        else:
-            part = self.groups.part_size(d)
-            between, inside = self._sent_dtype.itemsize * messages * part, entry * (self.group_size - 1) * (part + 1)
-            round_bytes = between + inside if messages else 0
-            merge_bytes = self.groups.wire_bytes(d, entry)
-            merge_bytes += all_reduce_wire_bytes((sent_entries(part, self.groups.number) - part) * entry, self.groups.number)
+        d, entry, messages, size = self._entries_sent, self.x.element_size(), self.topology.fan_out, self.between.size
+        inside = all_gather_wire_bytes(d * entry, self.group_size)
+        round_bytes = messages * self.message_bytes + inside if messages else 0
+        merge_bytes = all_reduce_wire_bytes(sent_entries(d, size) * entry, size) + inside
         return round_bytes, merge_bytes if self.config.merge else 0
 
     @property

@@ -12,9 +12,12 @@ landing.
 
 A delta is the parameters at a round's start minus those at its end, in float32. If all workers began at the same anchor, the mean
 delta is equivalent to the mean of the parameters. But it has smaller rounding errors, and can be compressed.
+
+In a group, each worker keeps and sends only its part of the deltas and of their error feedback. The anchor and the outer momentum
+stay whole, so that any worker can evaluate or export the model without the others.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -24,6 +27,8 @@ from torch import Tensor
 
 from disttrain.compression import EF14
 from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.grouped_mean import stacking_for
+from disttrain.compression.vector_parts import Uncut, VectorParts
 from disttrain.compression.vector_passes import fresh_zeros, in_pieces
 from disttrain.core import random
 from disttrain.core.parameters import Layout
@@ -33,8 +38,8 @@ from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.roles import Blocks, Cadence, HasBlocks, steps_late, trains_on
 from disttrain.strategies.rounds import InRounds, Pending
-from disttrain.worlds.groups import Groups
 from disttrain.worlds.messages import Attendance, Floats, Header, Message, length_of
+from disttrain.worlds.traffic import all_gather_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
 
 NOTING_STEPS = 2
@@ -51,7 +56,7 @@ class Arrival(NamedTuple):
 
     fragment: int
     mean: Tensor
-    """``[1, d_f]``; zero if nobody has counted."""
+    """This process's part of the mean ``[1, d_f]``; zero if nobody has counted."""
     finite: Tensor
     attendance: Attendance
 
@@ -64,17 +69,22 @@ def _is_finite(mean: Tensor) -> Tensor:
 class LocalUpdates(HasBlocks, InRounds):
     """The base of local-update methods. A subclass defines :meth:`close`, and may override :meth:`land` and :meth:`drain`.
 
-    Threads: :meth:`average` and the ``_average_*`` methods run as a job on the lane. The job reads the lent delta, and writes the
+    Threads: :meth:`average` and the ``_average*`` methods run as a job on the lane. The job reads the lent delta, and writes the
     fragment's error feedback, but never touches the parameters or the anchor. All other methods run in the training loop's
     thread. That includes :meth:`_receive`, which takes the job's result and commits the error feedback. No lock is needed,
     because each fragment has its own error feedback, and at most one exchange in flight. In elastic and sharded runs, the jobs of
     several fragments may be pipelined on threads of their own, of which only one computes at a time.
+
+    Attributes:
+        between: the world in which deltas are averaged: the lane, or that of the groups.
+        parts: for each fragment, what this process sends of it.
+        sent: the deltas in flight, if a method keeps them by :meth:`keep_deltas`. They are lent to the lane.
     """
 
     one_result = True
     is_separable = False
     """Whether the method supports sharded workers: each process runs it on some parameters, with the same overall result."""
-    groups: Groups | None = None
+    sent: Tensor | None = None
     state_device: torch.device | None = None
     """The device of the anchor, of all other state, and of the exchanges. With None, it is the parameters' device."""
 
@@ -97,23 +107,30 @@ class LocalUpdates(HasBlocks, InRounds):
         self.fragments = self.part.of(self.whole_fragments)
         self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")
-        if self.group_size > 1 and self.groups is None:  # under inner=fsdp, the driver has set its own subclass
-            self.groups = Groups(world, self.group_size)
+        self.between = self.groups or self.lane
+        self.parts = list(map(self._parts_of, self.fragments, self.whole_fragments))
         self.dtype = torch.promote_types(x.dtype, torch.float32)
         self.anchor = x[:1].to(self.state_device or x.device, self.dtype, copy=True)
         self.momentum = torch.zeros_like(self.anchor) if self.outer.momentum else self.anchor.new_zeros(1, 0)
         self._means = [CompressedMean(self.config) for _ in self.fragments] if self.config.compresses else []
-        between = world if self.groups is None else self.groups.between()
-        for fragment, whole, mean in zip(self.fragments, self.whole_fragments, self._means, strict=False):
-            key = random.key(seed, random.Stream.COMPRESSION, fragment.number)
-            mean.begin(fragment.layout, between, self.dtype, self.anchor.device, key, may_drop=False, whole=whole.layout)
+        for number, (parts, mean) in enumerate(zip(self.parts, self._means, strict=False)):
+            key, device = random.key(seed, random.Stream.COMPRESSION, number), self.anchor.device
+            mean.begin(parts.layout, self.groups or world, self.dtype, device, key, may_drop=False, whole=parts.of_the_host)
+        self.sent = None
         self._headers: dict[int, Header] = {}  # of each fragment's latest exchange
         self.context.soundness.reset_scales()
-        self._pending = Pending([fragment.layout.d for fragment in self.fragments], self.anchor, self._receive)
+        self._pending = Pending([parts.layout.d for parts in self.parts], self.anchor, self._receive)
         self._seconds_in_flight = self._seconds_waited = 0.0
 
     def divide(self, layout: Layout) -> list[Fragment]:
         return fragments_of(layout, self.num_fragments, self.period)
+
+    def _parts_of(self, fragment: Fragment, whole: Fragment) -> Uncut:
+        layout = fragment.layout
+        if self.groups is None or not self.has_parts:
+            return Uncut(layout, whole.layout)
+        stacking = stacking_for(self.config, layout, layout, self.group_size, num_servers=1) if self.config.compresses else None
+        return VectorParts(layout, self.groups, stacking)
 
     # --- the schedule ------------------------------------------------------------------------------------------------
 
@@ -153,7 +170,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def gradient_lanes(self) -> Sequence[Lane]:
-        return () if self.groups is None or self.steps < 0 else self.groups.steps
+        return () if self.steps < 0 else super().gradient_lanes
 
     @property
     def agrees_late(self) -> bool:
@@ -202,7 +219,7 @@ class LocalUpdates(HasBlocks, InRounds):
         return bool(self._means) and (len(self.fragments) == 1 or self.steps <= NOTING_STEPS)
 
     def note_changes(self, fragment: Fragment) -> None:
-        self._means[fragment.number].note_changes(self.delta(fragment))
+        self._means[fragment.number].note_changes(self.parts[fragment.number].own(self.delta(fragment)))
 
     def open(self) -> None:
         self.anchor.copy_(self.x[:1])
@@ -234,19 +251,40 @@ class LocalUpdates(HasBlocks, InRounds):
 
         Otherwise the anchor's rounding error would count as progress.
         """
-        return self._write_delta(fragment)
+        return self._subtract(fragment.of(self.anchor), fragment.of(self.x))
 
-    def _write_delta(self, fragment: Fragment, out: Tensor | None = None) -> Tensor:
+    def _subtract(self, anchor: Tensor, x: Tensor, out: Tensor | None = None) -> Tensor:
         def subtract(out: Tensor, anchor: Tensor, x: Tensor) -> None:
             torch.sub(anchor.to(x.dtype).to(self.dtype), x.to(anchor.device), out=out)
 
-        anchor, x = fragment.of(self.anchor), fragment.of(self.x)
         out = fresh_zeros(anchor.expand(x.shape)) if out is None else out
         in_pieces(subtract, out, anchor, x)
         return out
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
         """Starts to average a fragment's deltas ``[L, d_f]``, which are lent until :meth:`take`."""
+        self._post(fragment, self.parts[fragment.number].own(delta))
+
+    def keep_deltas(self, dtype: torch.dtype) -> None:
+        """Allocates :attr:`sent`, for a method whose fragments are contiguous."""
+        self.sent = self.anchor.new_zeros(len(self.between.ids), sum(parts.layout.d for parts in self.parts), dtype=dtype)
+
+    def post_and_keep(self, fragment: Fragment) -> None:
+        """Posts the deltas of a fragment's open round, and keeps them for :meth:`sent_deltas`."""
+        parts = self.parts[fragment.number]
+        anchor, x = parts.own(fragment.of(self.anchor)), parts.own(fragment.of(self.x))
+        self._post(fragment, self._subtract(anchor, x, out=self._sent_of(fragment)))
+
+    def sent_deltas(self, fragment: Fragment) -> Tensor:
+        """Returns the kept deltas ``[L, d_f]``, once their mean is taken. Groups gather a copy; otherwise it is a view."""
+        return self.parts[fragment.number].whole(self._sent_of(fragment))
+
+    def _sent_of(self, fragment: Fragment) -> Tensor:
+        assert self.sent is not None
+        start = sum(parts.layout.d for parts in self.parts[: fragment.number])
+        return self.sent.narrow(1, start, self.parts[fragment.number].layout.d)
+
+    def _post(self, fragment: Fragment, delta: Tensor) -> None:
         header = self._headers[fragment.number] = self._describe(fragment)
         gathers_once = self.groups is None and (not self._means or self._means[0].is_decodable_alone)
         start = self.lane.start_pipelined if gathers_once else self.lane.start
@@ -258,9 +296,14 @@ class LocalUpdates(HasBlocks, InRounds):
         return self.world.header(number, self.work, lambda: self.context.soundness.next_update(number, fragment.of(self.anchor)))
 
     def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
-        """Runs on the lane, and averages a fragment's deltas ``[L, d_f]``."""
-        if self.groups is not None:
-            return self._average_groups(self.groups, lane, header, delta)
+        """Runs on the lane, and averages this process's part of a fragment's deltas."""
+        if self.groups is None:
+            return self._average(lane, header, delta)
+        weights = lane.weigh(header.work, self.group_size)  # a group counts by the work of all its members
+        arrival = self._average(self.groups, Header(header.fragment), weights.scaled(delta, self.groups.positions))
+        return arrival._replace(attendance=lane.everybody(weights))
+
+    def _average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         if self._means:
             return self._average_compressed(lane, header, delta)
         mean, _, attendance = lane.exchange_update(Message(delta, Floats(), header))
@@ -274,26 +317,22 @@ class LocalUpdates(HasBlocks, InRounds):
         _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
         return Arrival(header.fragment, mean, finite, attendance)
 
-    def _average_groups(self, groups: Groups, lane: World, header: Header, delta: Tensor) -> Arrival:
-        """Runs on the lane, and averages over replica groups. A group is weighted by the work of all its members."""
-        weights = lane.weigh(header.work, self.group_size)
-        delta, attendance = weights.scaled(delta, lane.positions // self.group_size), lane.everybody(weights)
-        if self._means:
-            arrival = self._average_compressed(groups.between(), Header(header.fragment), delta)
-            return arrival._replace(attendance=attendance)
-        mean = groups.mean(delta)
-        return Arrival(header.fragment, mean, _is_finite(mean), attendance)
-
     def take(self, fragment: Fragment) -> Tensor | None:
         """Waits for a fragment's pending mean delta, and returns it; None if no exchange is pending."""
-        return self._pending.take(fragment.number)
+        mean = self._pending.take(fragment.number)
+        if mean is None or not self.has_parts:
+            return mean
+        mean = self.parts[fragment.number].whole(mean)
+        self._check(fragment.number, mean, _is_finite(mean), is_guarded=False)
+        return mean
 
     def _receive(self, flight: InFlight) -> Tensor:
         """Waits for an exchange, commits its error feedback, and returns its mean. Raises RuntimeError if training diverged."""
         number, mean, finite, attendance = flight.take()
-        common = partial(self.fragments[number].of, self.anchor)
-        if not finite & (attendance.is_guarded or self.context.soundness.is_bounded(number, common, mean, self.period)):
-            raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
+        if self.has_parts:  # all workers of the group check the whole mean, and so end together
+            mean.masked_fill_(~finite.to(mean.device), float("nan"))
+        else:
+            self._check(number, mean, finite, attendance.is_guarded)
         self.context.soundness.note(attendance)
         if self._means:
             self._means[number].commit(self._headers[number], attendance)
@@ -301,6 +340,11 @@ class LocalUpdates(HasBlocks, InRounds):
         self._seconds_waited += flight.waited_seconds
         self._seconds_in_flight += flight.seconds
         return mean
+
+    def _check(self, number: int, mean: Tensor, finite: Tensor, is_guarded: bool) -> None:
+        common = partial(self.fragments[number].of, self.anchor)
+        if not finite & (is_guarded or self.context.soundness.is_bounded(number, common, mean, self.period)):
+            raise RuntimeError(f"diverged: after {int(self._steps)} steps {TOO_LARGE if finite else NOT_FINITE}")
 
     def note_arrival(self, fragment: Fragment, attendance: Attendance) -> None:
         """Runs when a mean has arrived, before it lands. In an elastic run, the mean may lack this worker's delta."""
@@ -349,7 +393,9 @@ class LocalUpdates(HasBlocks, InRounds):
             self._pending.settle(waits=not trains_on(self), site=self.world.site)
 
     def restart(self, origin: Tensor) -> None:
-        self._pending.discard()
+        self.forget(self._pending)
+        if self.has_parts and self.sent is not None:
+            self.sent.zero_()
         self.anchor.copy_(origin)
         self.momentum.zero_()
         for mean in self._means:
@@ -359,6 +405,22 @@ class LocalUpdates(HasBlocks, InRounds):
     def widen(self, x: Tensor, layout: Layout) -> None:
         self.outer = self.config.outer  # the last exchanges may have had another
         super().widen(x, layout)
+
+    def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
+        """Makes the mean of the workers' models the anchor, and drops what is in flight. The outer momentum stays."""
+        for name in self._common_state.keys() & saved[0].keys() if self.sharded else ():  # a worker saves it for its own rows
+            self._common_state[name].copy_(saved[0][name])
+        self._pending.drop()
+        for mean in self._means:
+            for kind in mean.feedback.shared:  # the workers' own estimates are zero too
+                mean.memory.now[kind].zero_()
+        for fragment, parts in zip(self.fragments, self.parts, strict=True):
+            deltas = Message(parts.own(self.delta(fragment)), Floats(), Header(fragment.number))
+            fragment.put(self.anchor, fragment.of(self.anchor) - parts.whole(self.between.exchange_update(deltas).rows))
+        self.x.copy_(self.anchor)
+        self.open()
+        errors = " and without the errors of compression" if self._means else ""
+        return f"all go on from the mean of their models, without the exchange in flight{errors}"
 
     def join(self) -> None:
         """Starts at the anchor, without an error of its own to feed back."""
@@ -377,43 +439,55 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def shared(self) -> dict[str, Tensor]:
-        return self._common_state if self.part.has_all_rows else {}
+        if self.sharded:
+            return {}
+        return self._common_state | ({} if self.has_parts else self._state_of_the_means)
 
     @property
     def _common_state(self) -> dict[str, Tensor]:
         """The state that is equal on all workers, or under ``inner=fsdp`` on all workers that hold the same rows."""
-        states = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
+        return {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
+
+    @property
+    def _state_of_the_means(self) -> dict[str, Tensor]:
+        """The state that is equal on all workers that send the same part."""
         feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.shared.items()}
-        return states | feedback | self._pending.state
+        return feedback | self._pending.state
 
     @property
     def local(self) -> dict[str, Tensor]:
-        feedback = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.local.items()}
-        return feedback | ({} if self.part.has_all_rows else self._common_state)
+        states = {f"{name}.{number}": x for number, mean in enumerate(self._means) for name, x in mean.local.items()}
+        if self.sent is not None:
+            states["sent"] = self.sent
+        if self.groups is not None:
+            states |= self._state_of_the_means
+        return states | (self._common_state if self.sharded else {})
 
     @property
     def blocks(self) -> dict[str, Blocks]:
-        kinds = ((kind, number) for number, mean in enumerate(self._means) for kind in mean.memory.now)
-        feedback = {f"{kind}.{number}": Blocks((number,), is_packed=True) for kind, number in kinds}
+        feedback = {
+            f"{kind}.{number}": Blocks((number,), is_packed=True, size_of=partial(mean.entries_in, kind))
+            for number, mean in enumerate(self._means)
+            for kind in mean.memory.now
+        }
         return feedback | {"landed": Blocks(tuple(range(len(self.fragments))))}
 
     @property
     def _round_bytes(self) -> int:
         if self._means:
             return sum(mean.wire_bytes for mean in self._means)
-        sizes, entry_bytes = [fragment.layout.d for fragment in self.whole_fragments], self.anchor.element_size()
-        if self.groups is not None:
-            return sum(self.groups.wire_bytes(d, entry_bytes) for d in sizes)
-        return sum(self.world.mean_wire_bytes(d * entry_bytes) for d in sizes)
+        num_parts = self.group_size if self.has_parts else 1
+        sizes = [parts.of_the_host.d // num_parts * self.anchor.element_size() for parts in self.parts]
+        return sum(self.between.mean_wire_bytes(size) + all_gather_wire_bytes(size, num_parts) for size in sizes)
 
     @property
     def description(self) -> str:
         sent, compressed = self._round_bytes, f"{self._means[0].description}, " if self._means else ""
-        share = share_of_ddp(self, sent, shards=1 if self.groups is None else self.groups.vectors)
+        share = share_of_ddp(self, sent, shards=self.group_size if self.sharded else 1)
         how = "waited for" if self.delay == 0 else f"applied {self.delay} step{'s' * (self.delay > 1)} later"
         every = "step" if self.period == 1 else f"{self.period} local steps"
         inside = f"gradients inside groups of {self.group_size} in every step; between them " if self.group_size > 1 else ""
         parts = f"{len(self.fragments)} fragments in turn, each " if len(self.fragments) > 1 else ""
         between = f"{inside}{parts}every {every}, {compressed}{how}"
-        sender = "group" if self._means and self.groups is not None and self.groups.vectors == 1 else "worker"
+        sender = "group" if self._means and self.has_parts else "worker"
         return f"{between}: {sent:,} bytes per round and {sender}{share}"

@@ -7,11 +7,15 @@ later, so nobody waits for them, and all make the same change in the same step. 
 import torch
 from torch import Tensor
 
+from disttrain.core.parameters import Layout
+from disttrain.strategies.auto.announcements import rounded_time
 from disttrain.strategies.auto.decision import CostSaving
 from disttrain.strategies.auto.measuring import SECOND, Reporter
+from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.rounds import Pending
+from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.timer import StepTimer
-from disttrain.worlds.world import CPU, InFlight, Lane
+from disttrain.worlds.world import CPU, InFlight, Lane, World
 
 TIGHT, LEEWAY, AMPLE = 110, 140, 250
 """In percent of an exchange's time: rounds get ``LEEWAY``, and change if they have less than ``TIGHT`` or more than ``AMPLE``."""
@@ -75,6 +79,59 @@ class PeriodFitter:
     @property
     def state(self) -> dict[str, Tensor]:
         return {f"report.{name}": state for name, state in self._reports.state.items()}
+
+
+class WithFittedPeriod(LocalUpdates):
+    """The base of a method whose exchange has a whole round of time, and whose config has ``fits_link``."""
+
+    def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
+        super().begin(x, layout, world, seed)
+        self._fitter: PeriodFitter | None = None
+        self._told_period = self.period
+        if self.config.fits_link:
+            cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else CostSaving()
+            self._fitter = PeriodFitter(self.lane, self.context.step_timer, self.config.period, cost_saving)
+
+    def after_step(self) -> None:
+        if self._fitter is not None:
+            self._fitter.count_step()
+        super().after_step()
+
+    def _receive(self, flight: InFlight) -> Tensor:
+        mean = super()._receive(flight)
+        if self._fitter is not None:
+            self._fitter.note_exchange(flight.seconds)
+        return mean
+
+    def fit_period(self) -> None:
+        """Chooses the period of the next round, at a close. The log tells the first change, and then only large ones."""
+        if self._fitter is None or (period := self._fitter.next_period(self.steps, self.period)) == self.period:
+            return
+        self.timetable.change(self.steps, period, period, anew=True)
+        is_news = self._told_period == self.config.period or not self._told_period < 2 * period < 4 * self._told_period
+        if is_news and logs_for_host(self.world):
+            self._told_period = period
+            exchange, step = map(rounded_time, self._fitter.times)
+            times = f"a step takes {step}, and an exchange {exchange}"
+            self.context.tell(f"step {int(self._steps)}: {self.config.name} changes to rounds of {period} steps ({times})")
+
+    def finish(self) -> Tensor:
+        if self._fitter is not None:
+            self._fitter.discard()
+        return super().finish()
+
+    def settle(self) -> None:
+        super().settle()
+        if self._fitter is not None:
+            self._fitter.settle()
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        return super().metrics | ({} if self._fitter is None else {"period": float(self.period)})
+
+    @property
+    def shared(self) -> dict[str, Tensor]:
+        return super().shared | ({} if self._fitter is None else self._fitter.state | {"timetable": self.timetable.state})
 
 
 def _summary(reports: InFlight) -> Tensor:

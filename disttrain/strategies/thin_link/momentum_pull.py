@@ -22,6 +22,7 @@ class MomentumPull:
 
     def __init__(self, optimizer: OrthogonalMomentum, engine: LocalUpdates) -> None:
         self.optimizer, self._part, self._whole_fragments = optimizer, engine.part, engine.whole_fragments
+        self._x = engine.x
         parameters = (each for group in optimizer.param_groups for each in group["params"])
         named = engine.context.parameters_abroad
         by_name = {named[unit.name]: (0, unit) for unit in engine.whole_layout.units if unit.name in named}
@@ -30,10 +31,11 @@ class MomentumPull:
     def apply(self, fragment: Fragment, sent: Tensor, mean: Tensor, left_out: list[int], share: float) -> None:
         """Pulls the momenta of a fragment's parameters by ``share`` of the way.
 
-        ``sent [L, d]`` has the workers' deltas, and ``mean [1, d_f]`` the fragment's mean. Rows that the mean has ``left_out``
-        are not pulled.
+        ``sent [L, d_f]`` has the workers' deltas of the fragment, and ``mean [1, d_f]`` their mean. Rows that the mean has
+        ``left_out`` are not pulled.
         """
-        here = {unit.name: (unit, inside) for unit, inside in zip(fragment.units, fragment.layout.units, strict=True)}
+        here = {unit.name: unit for unit in fragment.layout.units}
+        sent = sent.expand(len(self._x), -1)  # the workers of a single group have one row
         starts = {unit.name: unit.offset for unit in self._whole_fragments[fragment.number].units}
         deltas, names, first_rows = {}, {}, {}
         for parameter, (row, whole) in self.places.items():
@@ -42,8 +44,7 @@ class MomentumPull:
             names[parameter] = whole.name
             first_rows[parameter] = (starts[whole.name] - whole.offset) // max(1, prod(whole.shape[1:]))
             if whole.name in here:
-                unit, inside = here[whole.name]
-                deltas[parameter] = unit.of(sent[row]), inside.of(mean[0])
+                deltas[parameter] = here[whole.name].of(sent[row]), here[whole.name].of(mean[0])
         self.optimizer.pull_momentum(
             self._part.to_momentum_owners(deltas, fragment, self.optimizer.owners, names), share, first_rows
         )

@@ -67,9 +67,6 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     """The strategy ``thin_link``. It adds `late_rounds.py`, `refined_steps.py` and `momentum_pull.py` to the engine.
 
     All methods of this class run in the training loop's thread. Only the inherited :meth:`average` runs on the lane.
-
-    Attributes:
-        sent: ``[L, d]``, the deltas D. A fragment's part is lent to the lane from its close until its mean is taken.
     """
 
     is_separable = True
@@ -109,7 +106,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             self.momentum = torch.zeros_like(self.anchor)
         # bfloat16 is enough for a delta that is compressed to few bits. What it rounds off stays in x, for the next delta.
         coarse = x.dtype == torch.float32 and isinstance(self.config.compressor, ScaledSign | LowBit)
-        self.sent = self.anchor.new_zeros(x.shape, dtype=torch.bfloat16 if coarse and self.delay else self.dtype)
+        self.keep_deltas(torch.bfloat16 if coarse and self.delay else self.dtype)
         self._overshoot = Overshoot(len(self.fragments))
         self._misses = [0] * len(self.fragments)
         self._latest = torch.zeros(1, len(self.fragments), device=self.anchor.device)  # the largest entry of each last mean
@@ -210,8 +207,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     def close(self, fragment: Fragment) -> None:
         self.land(fragment)  # if its delay is a whole round
-        sent = fragment.of(self.sent)  # a view, for our fragments are contiguous
-        self.post(fragment, self._write_delta(fragment, sent))
+        self.post_and_keep(fragment)
         if self.delay == 0:
             self.land(fragment)
             if not self._misses[fragment.number]:
@@ -230,7 +226,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             return
         self._misses[number] = self._misses[number] + 1 if attendance.left_out else 0
         if attendance.left_out:  # with D = 0 its work stays in x, and is part of its next delta
-            fragment.of(self.sent).zero_()
+            self._sent_of(fragment).zero_()
         if self._misses[number] > MOST_MISSES:
             self._reset_to_anchor(fragment)
 
@@ -244,12 +240,12 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             self.outer = OuterStep()
             fragment.of(self.momentum).zero_()
         left_out, apart = self._late.note_landing(fragment)
+        sent = self.sent_deltas(fragment)
         if self._pull and not self._is_plain(fragment.number):
             for pull in self._pulls:
-                pull.apply(fragment, self.sent, mean, left_out, self._pull)
+                pull.apply(fragment, sent, mean, left_out, self._pull)
         self.outer.shape_(mean, fragment.layout, self.x.device, self.whole_layout.d)
         direction = super().apply(fragment, mean)
-        sent = fragment.of(self.sent)
         for row in left_out:  # with D = 0 its work stays in x, and is part of its next delta
             sent[row].zero_()
         for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
@@ -403,7 +399,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def local(self) -> dict[str, Tensor]:
-        return super().local | self._refined.local | {"sent": self.sent}
+        return super().local | self._refined.local
 
 
 @strategies.register

@@ -8,7 +8,7 @@
 `base.py` has the interface, and `kinds.py` the graphs. `docs/algorithms.md` says which graph to take.
 """
 
-from disttrain.strategies.topology.base import Mixing, Topology, TopologyConfig, check_keeps_mean, in_sites, topologies
+from disttrain.strategies.topology.base import Mixing, Topology, TopologyConfig, check_keeps_mean, topologies
 from disttrain.strategies.topology.kinds import (
     BaseGraphConfig,
     CompleteConfig,
@@ -39,6 +39,5 @@ __all__ = [
     "TopologyConfig",
     "TorusConfig",
     "check_keeps_mean",
-    "in_sites",
     "topologies",
 ]

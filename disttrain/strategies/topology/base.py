@@ -125,13 +125,6 @@ class Mixing(MixingRound):
         return W
 
 
-def in_sites(mixing: Mixing, members: int) -> Mixing:
-    """Expands a round between groups to their ``members``. Each member receives from its counterparts in the other groups."""
-    places = torch.arange(members, device="cpu")[None, :, None]
-    senders = (mixing.senders[:, None] * members + places).flatten(0, 1)
-    return Mixing(senders, mixing.weights.repeat_interleave(members, 0))
-
-
 class Topology:
     """A sequence of mixing rounds for ``size`` workers. A subclass defines :meth:`round`."""
 

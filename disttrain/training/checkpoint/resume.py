@@ -1,13 +1,15 @@
-"""The rules for resuming: from the newest checkpoint that is complete on all workers, and never from that of another run."""
+"""The rules for resuming: never from the checkpoint of another run, and from a worker's own state wherever that is possible."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from disttrain.compression.feedback_states import is_expendable
+from disttrain.compression.feedback_states import is_expendable, without_errors
 from disttrain.core.errors import UserError
 from disttrain.strategies.base import Strategy, StrategyConfig
-from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
-from disttrain.training.config import RunConfig, difference
+from disttrain.strategies.roles import has_other_groups
+from disttrain.training.checkpoint.finding import Found
+from disttrain.training.checkpoint.store import CheckpointStore, Manifest, Snapshot, members_of
+from disttrain.training.config import difference
 from disttrain.training.config.load import with_defaults
 from disttrain.worlds import World
 
@@ -29,7 +31,7 @@ HARMLESS = ("model.gradient_checkpointing", "model.lora.base_dtype")
 
 
 def newest_agreed(store: CheckpointStore, world: World, report: Callable[[str], None]) -> int | None:
-    """Returns the step to resume from; None if there is no checkpoint at all. All workers must call it.
+    """Returns the step from which an elastic run resumes; None if there is no checkpoint at all. All workers must call it.
 
     Reading a large checkpoint takes minutes. An older one is therefore read only if all newer ones are damaged, which is
     reported. If none is complete, every worker raises a UserError.
@@ -59,13 +61,16 @@ def _verdict(store: CheckpointStore, step: int) -> dict[str, str | None]:
 
 
 def refuse_other_run(
-    old: dict[str, Any], new: dict[str, Any], strategy: StrategyConfig, elastic: bool = False
+    old: dict[str, Any], new: dict[str, Any], strategy: StrategyConfig, other_workers: bool = False, ignored: tuple[str, ...] = ()
 ) -> list[tuple[str, Any, Any]]:
-    """Returns the settings that differ from the checkpoint's, as (key, old, new). Raises a UserError if one is essential."""
-    changed = difference(with_defaults(old), new)
+    """Returns the settings that differ from the checkpoint's, as (key, old, new). Raises a UserError if one is essential.
+
+    Keys that begin with one of ``ignored`` are not compared.
+    """
+    changed = [each for each in difference(with_defaults(old), new) if not each[0].startswith(ignored)]
     essential = ["model", "data", "partition", "objective", *(f"strategy.{key}" for key in strategy.state_depends_on)]
     essential += [f"{section}.{key}" for section, keys in ESSENTIAL.items() for key in keys]
-    if elastic:
+    if other_workers:
         essential.remove("training.batch_size")  # which must fit the new number of workers
     wrong = [each for each in changed if _is_in(each[0], essential) and each[0] not in HARMLESS]
     renamed = [key.removesuffix(".name") for key, _, _ in wrong if key.endswith(".name")]  # other settings follow from the name
@@ -81,22 +86,29 @@ def _is_in(key: str, sections: Sequence[str]) -> bool:
 
 
 def keeps_its_own(snapshot: Snapshot, settings: dict[str, Any], strategy: Strategy, num_workers: int) -> bool:
-    """Returns whether a worker resumes from its own saved state, instead of from its share of all workers' states."""
-    if not strategy.replicated or not strategy.local or strategy.world.elastic:  # there, states follow whoever comes and goes
-        return True
+    """Returns whether a worker resumes from its own saved state, if no worker's is lost. Otherwise the strategy adopts."""
     saved = snapshot.shared
+    if strategy.world.elastic:  # there, states follow whoever comes and goes
+        return True
+    if not strategy.replicated:
+        return saved["workers"] == num_workers and not has_other_groups(strategy, snapshot.own.get("driver", {}))
+    if not strategy.local:
+        return True
     same_feedback = with_defaults(saved["config"])["strategy"].get("feedback") == settings["strategy"].get("feedback")
     same_states = "parts" in snapshot.own or all(map(is_expendable, snapshot.own["strategy"].keys() ^ strategy.local.keys()))
     return bool(saved["workers"] == num_workers and same_feedback and same_states)
 
 
-def refuse_other_number(config: RunConfig, strategy: Strategy, there: int, here: int) -> None:
-    """Raises a UserError if the number of workers cannot change."""
+def states_to_adopt(manifest: Manifest, found: Found, snapshot: Snapshot, strategy: Strategy) -> list[dict[str, Any]]:
+    """Returns the saved states for ``Strategy.adopt``.
+
+    If not all are at hand, those of the source's group stand in for the others. Its errors are kept by its own workers alone,
+    because they would otherwise be sent twice. Sending all workers' states to all hosts would need too much time and disk.
+    """
+    workers, is_own = members_of(snapshot.shared), found.source == strategy.world.rank
     if not strategy.replicated:
-        owned = f"strategy.name={config.strategy.name} each worker has a model"
-    elif config.partition.name != "none":
-        owned = f"partition.name={config.partition.name} each worker has samples"
-    else:
-        return
-    raise UserError(f"the checkpoint is of {there} workers, this run has {here}: under {owned} of its own, so their number "
-                    "must stay")  # fmt: skip
+        return [snapshot.own["strategy"]]
+    if not found.lost and all(map(manifest.has, workers)):
+        return [manifest.snapshot(rank).own["strategy"] for rank in workers]
+    group = [without_errors(manifest.snapshot(rank).own["strategy"], keeps_own=is_own) for rank in found.group]
+    return group * (len(workers) // len(group))

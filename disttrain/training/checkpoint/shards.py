@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.compression.feedback_states import without_errors
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
@@ -28,16 +29,31 @@ from disttrain.training.checkpoint.state import (
     OTHER_STRATEGY,
     KeptObjects,
     OptimizerState,
+    ToAdopt,
     TrainingState,
     copy_into,
+    copy_what_fits,
     generator_state,
     parameters_and_buffers,
     restore_generators,
 )
-from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Snapshot, part_file, read, write
-from disttrain.worlds.site_group import ShardGroup
+from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Manifest, Snapshot, part_file, read, write
+from disttrain.worlds.site_group import ShardGroup, Value
 
 Part = dict[str, Any]
+
+
+def failing_together(site: ShardGroup, act: Callable[[], Value]) -> Value:
+    """Calls ``act`` in all processes of a worker. If it raises a UserError in any, all raise that, and so stay in step."""
+    results, complaint = [], ""
+    try:
+        results.append(act())
+    except UserError as error:
+        complaint = f"in process {site.rank}, {error}"
+    complaints = site.collect(complaint)
+    if first := site.from_leader(lambda: next(filter(None, complaints), "")):
+        raise UserError(first)
+    return results[0]
 
 
 class CheckpointParts:
@@ -51,8 +67,8 @@ class CheckpointParts:
         self._optimizer = OptimizerState(attached)
 
     def write(self, paths: Sequence[Path]) -> None:
-        """Writes this process's part. If any process fails, the leader raises the first OSError."""
-        part, path, failure = self._capture(), paths[self._site.rank], []
+        """Writes this process's part. If any process fails, the leader raises the first OSError, and all a UserError."""
+        part, path, failure = failing_together(self._site, self._capture), paths[self._site.rank], []
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             write(path, part)
@@ -97,6 +113,9 @@ class CheckpointParts:
             if not (adopts and name.startswith(SERVER_ERROR)):
                 saved.setdefault(name, []).append(piece)
         own = self._attached.own_pieces(saved)
+        if adopts and not self._attached.strategy.replicated:
+            copy_what_fits(self._attached.pieces(with_local=False), own)
+            return
         live = {name: each for name, each in self._attached.pieces().items() if name in own or not name.startswith(SERVER_ERROR)}
         copy_into(live, with_expendables(live, own), "strategy state", OTHER_STRATEGY)
         self._attached.take_server_errors(saved)
@@ -153,8 +172,11 @@ class ShardedState(TrainingState):
 
     def __init__(self, attached: ShardedBase, kept: KeptObjects, site: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
-        self._parts = CheckpointParts(attached, site)
+        self._site, self._parts = site, CheckpointParts(attached, site)
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
+
+    def check_the_optimizer(self) -> None:
+        failing_together(self._site, super().check_the_optimizer)
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         self._attached.settle()  # brings the exchanges in flight into the strategy's state
@@ -162,23 +184,29 @@ class ShardedState(TrainingState):
             "worker": self._worker,
             "parts": self._names,
             "counts": asdict(self._attached.counts),
-            "kept": self._kept.capture(),  # the objects given to `run.keep()`
+            "kept": failing_together(self._site, self._kept.capture),  # the objects given to `run.keep()`
             "driver": self._attached.own_state(),
             "strategy": self._attached.small_state(),
         }
         return Snapshot(shared, own, lambda folder: self._parts.write([folder / name for name in self._names]))
 
-    def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
-        own = snapshot.own
+    def load(self, manifest: Manifest, snapshot: Snapshot, to_adopt: ToAdopt | None) -> str:
+        own, strategy, adopts = snapshot.own, self._strategy, to_adopt is not None
+        is_own = own["worker"] == self._worker
         self._attached.settle()
         # The small state comes first, for it says which pieces there are.
-        copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
-        self._parts.read([store.path(step) / name for name in own["parts"]], own["worker"] == self._worker, adopts)
-        if adopts:  # the strategy takes its share of the saved workers' states, and not one worker's own
-            self._strategy.adopt([self._strategy.local])
+        if adopts:
+            copy_what_fits(self._attached.small_state(with_local=strategy.replicated), own["strategy"])
+        else:
+            copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
+        self._parts.read([manifest.path(name) for name in own["parts"]], is_own, adopts)
+        reset = ""
+        if adopts:  # the state that has been read stands in for all workers'
+            reset = self._attached.adopt([strategy.local if is_own else without_errors(strategy.local, keeps_own=False)])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(own["counts"])
         self._attached.restore_own(own["driver"])
+        return reset
 
 
 class FollowersStore(CheckpointStore):
@@ -187,6 +215,9 @@ class FollowersStore(CheckpointStore):
     @property
     def leads(self) -> bool:
         return False
+
+    def decline(self, step: int, common_name: str | None = None) -> None:
+        """Leaves that to the worker's leader."""
 
     def begin(
         self, step: int, snapshot: Snapshot, keeps_waiting: KeepsWaiting, common_name: str | None = None

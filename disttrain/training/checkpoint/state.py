@@ -1,16 +1,16 @@
 """Collects and restores the state of model, optimizer, strategy and random generators. `worker/checkpoints.py` adds the rest.
 
 Under a replicated strategy, the live parameters and the optimizer's state are equal on all workers and saved once. If optimizer
-state is divided among the workers, each saves its part (`dealt_out.py`). Under other strategies, each worker saves its own.
-Buffers and random generators always belong to one worker. A worker that the saved run did not have starts with another worker's
-buffers and fresh generators of its own. A frozen base model is left out, and only its hash is saved.
+state is divided among the workers, each saves its part (`dealt_out.py`). Under other strategies, each worker or group saves its
+own. Buffers and random generators always belong to one worker. A worker that the saved run did not have starts with another
+worker's buffers and fresh generators of its own. A frozen base model is left out, and only its hash is saved.
 """
 
 import copy
 import json
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -23,14 +23,15 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
-from disttrain.core.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of
+from disttrain.core.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of, unmapped
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.elastic.schedulers import SchedulerCatchUp
 from disttrain.optim import MatrixOptimizer
 from disttrain.recording.weights import BASE
 from disttrain.strategies.roles import with_expendables
+from disttrain.strategies.rounds import equal_workers
 from disttrain.training.checkpoint.dealt_out import Key, Part, completed
-from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
+from disttrain.training.checkpoint.store import Manifest, Snapshot, members_of
 
 
 def generator_state(device: torch.device) -> dict[str, Any]:
@@ -55,6 +56,8 @@ def restore_generators(state: dict[str, Any], device: torch.device) -> None:
 
 
 Tensors = dict[str, Tensor]
+ToAdopt = Callable[[], Sequence[Tensors]]
+"""Returns the saved states for ``Strategy.adopt``."""
 OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other settings, or of an older version of it"
 
 
@@ -84,7 +87,7 @@ class KeptObjects:
 
     def restore(self, saved: dict[str, Any], optimizer: Optimizer) -> None:
         """Loads the saved states into their objects, now or when those are added. ``optimizer`` must be restored already."""
-        self._saved = dict(saved)
+        self._saved = copy.deepcopy(saved)  # a tensor that stays would keep its whole file mapped
         self.schedulers.forget()
         self._groups = [(group, copy.deepcopy({**group, "params": None})) for group in optimizer.param_groups]
         self._load_saved()
@@ -132,52 +135,57 @@ class TrainingState:
             "strategy": self._strategy.local,
             "generators": generator_state(self._strategy.x.device),
         }
-        return Snapshot(shared | replica, own) if self._strategy.replicated else Snapshot(shared, own | replica)
+        if self._strategy.replicated:
+            return Snapshot(shared | replica, own)
+        equal_keys = ["model", BASE, *([] if self.optimizer_state.is_divided else ["optimizer"])]
+        return Snapshot(shared, own | replica, None, equal_keys, equal_workers(self._strategy))
 
-    def load(self, store: CheckpointStore, step: int, snapshot: Snapshot, adopts: bool) -> None:
-        """Restores a checkpoint's ``snapshot``. It also reads the other workers' files, if their states are divided anew."""
+    def load(self, manifest: Manifest, snapshot: Snapshot, to_adopt: ToAdopt | None) -> str:
+        """Like :meth:`restore`, for a checkpoint. It also reads the other workers' files, if their states are divided anew."""
 
-        def in_the_folder() -> list[Part]:
-            return [each["dealt_out"] for each in store.load_everybody(step, may_lack_some=True)]
+        def at_hand() -> list[Part]:
+            return [manifest.snapshot(rank).own["dealt_out"] for rank in members_of(snapshot.shared) if manifest.has(rank)]
 
         if self._strategy.replicated and any(snapshot.shared["optimizer"]["owners"]):
             needed = self.optimizer_state.needed_of_parts(snapshot.shared["optimizer"])
-            part = completed(snapshot.own["dealt_out"], needed, in_the_folder, self._strategy.world)
+            part = completed(snapshot.own["dealt_out"], needed, at_hand, self._strategy.world)
             snapshot = Snapshot(snapshot.shared, snapshot.own | {"dealt_out": part})
-        self.restore(snapshot, store.load_everybody(step) if adopts else (), adopts)
+        return self.restore(snapshot, None if to_adopt is None else to_adopt())
 
-    def restore(self, snapshot: Snapshot, everybody: Sequence[dict[str, Any]] = (), adopts: bool = False) -> None:
-        """Restores a snapshot, bitwise identically.
+    def restore(self, snapshot: Snapshot, adopted: Sequence[Tensors] | None = None) -> str:
+        """Restores a snapshot, bitwise identically, unless the workers or the strategy's settings have changed.
 
-        ``everybody`` has each worker's own state. It is needed with ``adopts``: the strategy then takes its share of all
-        workers' states, in place of this worker's own, because their number or its settings have changed.
+        The strategy then builds this worker's own state from the ``adopted`` ones. Returns what it has reset.
         """
-        strategy, own = self._strategy, snapshot.own
-        self._attached.prepare_restore(own.get("driver", {}))
+        strategy, own, driver = self._strategy, snapshot.own, snapshot.own.get("driver", {})
+        self._attached.prepare_restore(driver)
         strategy.settle()
         replica = snapshot.shared if strategy.replicated else own
         base = verify_base_hash(self._module, replica["model"], replica.get(BASE, ""))
         before_loading(self._module, replica["model"])
         model, buffers = parameters_and_buffers(self._module)
         copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
-        saved = snapshot.shared["strategy"]  # what each group of workers has saved for itself, the strategy adopts below
-        copy_into(
-            {name: x for name, x in strategy.shared.items() if name in saved or not adopts},
-            saved,
-            "strategy state",
-            OTHER_STRATEGY,
-        )
+        if adopted is None:
+            self._restore_strategy(snapshot.shared["strategy"], own["strategy"], driver)
+        else:
+            copy_what_fits(strategy.shared, snapshot.shared["strategy"])
         self.optimizer_state.restore(replica["optimizer"], own["dealt_out"])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(replica["counts"])
         copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
-        if adopts:
-            strategy.adopt([each["strategy"] for each in everybody])
-        else:
-            copy_into(strategy.local, with_expendables(strategy.local, own["strategy"]), "strategy state", OTHER_STRATEGY)
-        if own["worker"] == self._worker:  # otherwise the saved run did not have this worker
+        reset = "" if adopted is None else self._attached.adopt(adopted)
+        if own["worker"] == self._worker:  # otherwise these are another worker's files
             restore_generators(own["generators"], strategy.x.device)
-        self._attached.restore_own(own.get("driver", {}))
+        self._attached.restore_own(driver)
+        return reset
+
+    def _restore_strategy(self, shared: Tensors, own: Tensors, driver: dict[str, Any]) -> None:
+        strategy = self._strategy
+        if (converted := self._attached.in_todays_layout(shared | own, driver)) is not None:
+            shared = {name: converted.pop(name) for name in strategy.shared if name in converted}
+            own = converted
+        copy_into(strategy.shared, shared, "strategy state", OTHER_STRATEGY)  # first, for it says which local states there are
+        copy_into(strategy.local, with_expendables(strategy.local, own), "strategy state", OTHER_STRATEGY)
 
 
 def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
@@ -193,6 +201,14 @@ def copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
         raise UserError("the checkpoint is {}: {} {} is {} here, and {} in it".format(otherwise, what, *found))
     for name, tensor in live.items():
         tensor.copy_(saved[name])
+
+
+@torch.no_grad()
+def copy_what_fits(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
+    """Leaves the states that depend on the number of workers as they are, for ``Strategy.adopt``."""
+    for name, tensor in live.items():
+        if name in saved and saved[name].shape == tensor.shape:
+            tensor.copy_(saved[name])
 
 
 class OptimizerState:
@@ -235,6 +251,10 @@ class OptimizerState:
         owners = self._local_optimizer.owners if isinstance(self._local_optimizer, MatrixOptimizer) else {}
         return [owners.get(parameter, []) for parameter in self._parameters]
 
+    @property
+    def is_divided(self) -> bool:
+        return self._local_optimizer is not self._optimizer or any(self.owners)
+
     def split_off(self, captured: dict[str, Any]) -> dict[int, Any]:
         """Removes from ``captured`` the state that is sharded over workers, and returns it by parameter index."""
         state = captured["state_dict"]["state"]
@@ -258,6 +278,8 @@ class OptimizerState:
         local_optimizer, parameters, state_dict = self._local_optimizer, self._parameters, saved["state_dict"]
         state = state_dict.get("state", {})
         state.update(split_off or {})
+        if parameters and not is_placed:
+            state.update(unmapped(state, parameters[0].device))
         present = {} if is_placed or not any(map(is_sharded, parameters)) else local_optimizer.state_dict()["state"]
         for number, parameter in enumerate(parameters):
             if is_sharded(parameter) and number in state and not is_placed:

@@ -2,14 +2,17 @@
 
 A checkpoint is written into a temporary folder, which is renamed when every file is on disk. Workers that share the run folder
 coordinate through it, not over the network, so a strategy without communication can save too. Hosts with separate folders each
-hold a checkpoint of their own. Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
+hold their own workers' files. Such a checkpoint *counts* once all hosts have theirs, and the newest that counts is never removed.
+Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
 
 ::
 
     step_00000100/  shared.pt         state that is equal on all workers
                     rank00000.pt …    each worker's own state
+                    group00000-00007.pt …   state that is equal on the workers from 0 to 7
                     part00000-00000.pt …    under training.sharding, the shards of a worker's processes (`shards.py`)
-                    manifest.json     the version, the files' sizes and SHA-256, and its own digest
+                    manifest.json     the version, the checkpoint's name, the files' sizes and SHA-256, and its own digest
+                    counts            an empty file: the other folders have their files too
 
 The checkpoint of an earlier release is upgraded in memory while it is read. Its files stay as they are.
 
@@ -21,11 +24,12 @@ kernel has no room for unwritten pages (``vm.dirty_ratio``), :func:`write` is as
 import hashlib
 import json
 import os
+import re
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +37,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.disk import sha256_of_file, sync_folder
+from disttrain.core.errors import UserError
 from disttrain.core.forwarding import legacy
 from disttrain.core.versions import CHECKPOINT, Fresh, Stored
 from disttrain.recording.run_folder import step_folder, write_atomically
@@ -118,19 +123,23 @@ def verify(path: Path, expected: dict[str, Any]) -> None:
 KeepsWaiting = Callable[[float], bool]
 """Takes the seconds waited so far, and returns whether to keep waiting."""
 
-MANIFEST, SHARED = "manifest.json", "shared.pt"
+MANIFEST, SHARED, COUNTS = "manifest.json", "shared.pt", "counts"
+GROUP_FILE = re.compile(r"group(\d+)-(\d+)\.pt")
 
 
 @dataclass(frozen=True)
 class Snapshot:
     """The state that all workers share, and this worker's own: tensors and plain values, in dicts, lists and tuples.
 
-    A worker of several processes names their files in ``own["parts"]``, and ``write_parts`` writes these into a folder.
+    A worker of several processes names their files in ``own["parts"]``, and ``write_parts`` writes these into a folder. The
+    ``equal_keys`` of ``own`` are equal among each ``equal_workers`` consecutive workers, and so are saved once in a folder.
     """
 
     shared: dict[str, Any]
     own: dict[str, Any]
     write_parts: Callable[[Path], None] | None = None
+    equal_keys: Collection[str] = ()
+    equal_workers: int = 1
 
 
 def members_of(shared: dict[str, Any]) -> list[int]:
@@ -145,6 +154,17 @@ def part_file(rank: int, process: str) -> str:
     return f"part{rank:05d}-{process}.pt"
 
 
+def files_of(rank: int, names: Iterable[str]) -> list[str]:
+    """Returns those of a checkpoint's files that have a worker's own state."""
+
+    def is_its(name: str) -> bool:
+        if group := GROUP_FILE.fullmatch(name):
+            return int(group[1]) <= rank <= int(group[2])
+        return name == rank_file(rank) or name.startswith(f"part{rank:05d}-")
+
+    return sorted(filter(is_its, names))
+
+
 class CheckpointStore:
     """The checkpoints in one run folder, as one worker sees them.
 
@@ -156,10 +176,20 @@ class CheckpointStore:
             A worker that is lost meanwhile has no part in a checkpoint.
         token: equal on all workers and different in every start of the run, so that files left by a crashed start are not used.
         keep: the number of checkpoints to keep.
+        has_other_folders: whether other workers of a fixed run save elsewhere. The caller then ends a save by :meth:`conclude`.
     """
 
-    def __init__(self, directory: Path, rank: int, members: Callable[[], Sequence[int]], token: str, keep: int = 2) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        rank: int,
+        members: Callable[[], Sequence[int]],
+        token: str,
+        keep: int = 2,
+        has_other_folders: bool = False,
+    ) -> None:
         self.directory, self.rank, self.members, self.token, self.keep = directory, rank, members, token, keep
+        self.has_other_folders = has_other_folders
 
     @property
     def leads(self) -> bool:
@@ -181,33 +211,87 @@ class CheckpointStore:
         method and the returned function raise a CheckpointError if a file cannot be written; older checkpoints stay intact.
         """
         partial, members = self._partial(step, common_name), self.members()
-        names = [rank_file(self.rank), *snapshot.own.get("parts", ())]
+        contents = self._own_files(snapshot, members)
+        names = [*contents, *snapshot.own.get("parts", ())]
 
         def rest() -> None:
             with self._cleanup_on_failure(partial, step):
                 write_atomically(_done_marker(partial, self.rank), json.dumps({name: seal(partial / name) for name in names}))
                 if members[0] == self.rank:
-                    self._complete(partial, step, members, keeps_waiting)
+                    self._complete(partial, step, self.name_of(step, common_name), members, keeps_waiting)
 
         with self._cleanup_on_failure(partial, step):
             if snapshot.write_parts is not None:  # first, for the worker's other processes write theirs whatever fails here
                 snapshot.write_parts(partial)
             partial.mkdir(parents=True, exist_ok=True)
-            write(partial / rank_file(self.rank), snapshot.own)
+            for name, content in contents.items():
+                write(partial / name, content)
             if self.leads:
                 write(partial / SHARED, snapshot.shared)
         return rest
 
+    def _own_files(self, snapshot: Snapshot, members: Sequence[int]) -> dict[str, dict[str, Any]]:
+        """Returns the contents that this worker writes, by their files' names. A group's first worker writes what is equal."""
+        group = [rank for rank in members if rank // snapshot.equal_workers == self.rank // snapshot.equal_workers]
+        equal = {key: value for key, value in snapshot.own.items() if key in snapshot.equal_keys and len(group) > 1}
+        files = {rank_file(self.rank): {key: value for key, value in snapshot.own.items() if key not in equal}}
+        if equal and self.rank == group[0]:
+            files[f"group{group[0]:05d}-{group[-1]:05d}.pt"] = equal
+        return files
+
+    def name_of(self, step: int, common_name: str | None = None) -> str:
+        """Returns a checkpoint's name, which is equal on all hosts, and differs in every start."""
+        return self._partial(step, common_name).name.replace(".partial-", " of ")
+
     def _partial(self, step: int, common_name: str | None) -> Path:
         return self.directory / f"{common_name or step_folder(step)}.partial-{self.token}"
+
+    @property
+    def fetched_folder(self) -> Path:
+        """The place of other hosts' files, until they are loaded."""
+        return self.directory / f"fetched.partial-{self.token}"
+
+    def decline(self, step: int, common_name: str | None = None) -> None:
+        """Lets the folder's leader know that this worker has no part of a checkpoint, because it could not capture its state."""
+        with suppress(OSError):
+            self._partial(step, common_name).mkdir(parents=True, exist_ok=True)
+        self._give_up(self._partial(step, common_name))
+
+    def conclude(self, step: int, newest_that_counts: int | None, undecided: Collection[int] = ()) -> None:
+        """Runs in the leader after the save of ``step``, and removes old checkpoints. Other hosts may count ``undecided`` ones.
+
+        Later steps are of a start from which the run has gone back. Those that have counted stay until it has passed them.
+        """
+        steps = self.steps()
+        earlier, later = [each for each in steps if each <= step], [each for each in steps if each > step]
+        if step == newest_that_counts:
+            kept = [each for each in earlier if each == step or self._counts(each)][: self.keep]
+            kept += filter(self._counts, later)
+        else:
+            kept = [each for each in earlier if each != newest_that_counts][: max(1, self.keep - 1)] + later
+        for old in steps:
+            if old not in (*kept, *undecided, newest_that_counts):
+                self._remove(old)
+
+    def mark(self, step: int) -> None:
+        """Notes that a checkpoint counts. If the disk is full, the other folders' marks say so."""
+        with suppress(OSError):
+            if not self._counts(step):
+                (self.path(step) / COUNTS).touch()
+
+    def _counts(self, step: int) -> bool:
+        try:
+            return Manifest.read(self.path(step)).counts
+        except (CheckpointError, UserError):
+            return True
 
     def forget_leftovers(self) -> None:
         """Removes the files of a save that crashed. The leader calls it before any worker saves."""
         for path in self.directory.glob("*.partial-*"):
             shutil.rmtree(path, ignore_errors=True)
 
-    def _complete(self, partial: Path, step: int, members: Sequence[int], keeps_waiting: KeepsWaiting) -> None:
-        """Runs in the leader: waits for all parts, writes the manifest, renames the folder, and removes old checkpoints."""
+    def _complete(self, partial: Path, step: int, name: str, members: Sequence[int], keeps_waiting: KeepsWaiting) -> None:
+        """Runs in the leader: waits for all parts, writes the manifest, and renames the folder."""
         files = {SHARED: seal(partial / SHARED)}
         for rank in members:
             if self._wait_for_part(partial, rank, keeps_waiting):
@@ -216,15 +300,15 @@ class CheckpointStore:
                 raise OSError(0, f"worker {rank} has not written its part", str(partial / rank_file(rank)))
         for rank in members:  # not earlier, or two workers that both believe they lead would wait for each other
             _done_marker(partial, rank).unlink(missing_ok=True)
-        manifest = CHECKPOINT.stamp | {"files": files}
+        manifest = CHECKPOINT.stamp | {"name": name, "has_other_folders": self.has_other_folders, "files": files}
         write_atomically(partial / MANIFEST, json.dumps(manifest | {"sha256": _digest(manifest)}, indent=1))
         sync_folder(partial)
         if step in self.steps():  # the run resumed from before this step, whose checkpoint was damaged, or was repeated
             self._remove(step)
         partial.rename(self.path(step))
         sync_folder(self.directory)
-        for old in self.steps()[self.keep :]:
-            self._remove(old)
+        if not self.has_other_folders:
+            self.conclude(step, newest_that_counts=step)
         for stray in self.directory.glob("step_*.partial-*"):  # the parts of workers that came too late
             if stray.name < step_folder(step):
                 shutil.rmtree(stray, ignore_errors=True)
@@ -260,14 +344,21 @@ class CheckpointStore:
         try:
             yield
         except OSError as error:
-            if self.leads:
-                shutil.rmtree(partial, ignore_errors=True)
-            else:
-                for own in (partial / rank_file(self.rank), *partial.glob(part_file(self.rank, "*"))):
-                    own.unlink(missing_ok=True)  # on a full disk, the next file needs this space
-                with suppress(OSError):  # the leader stops waiting at its timeout anyway
-                    _done_marker(partial, self.rank).with_suffix(".failed").touch()
+            self._give_up(partial)
             raise CheckpointError(f"checkpoint of step {step} not saved: {error.strerror or error} ({error.filename})") from None
+
+    def _give_up(self, partial: Path) -> None:
+        if self.leads:
+            shutil.rmtree(partial, ignore_errors=True)
+        else:
+            for own in (
+                partial / rank_file(self.rank),
+                *partial.glob(part_file(self.rank, "*")),
+                *partial.glob(f"group{self.rank:05d}-*"),
+            ):
+                own.unlink(missing_ok=True)  # on a full disk, the next file needs this space
+            with suppress(OSError):  # the leader stops waiting at its timeout anyway
+                _done_marker(partial, self.rank).with_suffix(".failed").touch()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -293,32 +384,22 @@ class CheckpointStore:
         return None
 
     def load(self, step: int, fresh: Callable[[], Snapshot] | None = None) -> Snapshot:
-        """Reads a verified checkpoint. A worker that the saved run did not have gets the first worker's own state.
-
-        ``fresh`` captures the run that is going to be restored. Only the checkpoint of an earlier release needs it.
-        """
+        """Reads a verified checkpoint. A worker that has not saved in this folder gets the first worker's own state."""
         manifest = Manifest.read(self.path(step))
-        parts = {"shared": manifest.content(SHARED), "own": manifest.content(manifest.own_file(self.rank))}
-        return Snapshot(**manifest.upgraded(parts, None if fresh is None else lambda: vars(fresh())))
+        return manifest.snapshot(manifest.saved_worker(self.rank), fresh)
 
     def shared(self, step: int) -> dict[str, Any]:
-        manifest = Manifest.read(self.path(step))
-        return manifest.upgraded({"shared": manifest.content(SHARED)})["shared"]
+        return Manifest.read(self.path(step)).shared()
 
-    def load_everybody(self, step: int, may_lack_some: bool = False) -> list[dict[str, Any]]:
-        """Returns each worker's own state, in the order of the workers. Tensors are memory-mapped."""
+    def load_everybody(self, step: int) -> list[dict[str, Any]]:
+        """Verifies and returns each worker's own state, in the order of the workers."""
         manifest = Manifest.read(self.path(step))
-        shared = manifest.content(SHARED, lazily=True)
-        everybody = []
-        for rank in members_of(manifest.upgraded({"shared": shared})["shared"]):
-            name = rank_file(rank)
-            if name not in manifest.files and may_lack_some:
-                continue
-            if name not in manifest.files:
-                raise CheckpointError(f"{manifest.path(name)} is not there: all workers' files must be in one folder")
+        workers = members_of(manifest.shared())
+        if absent := [rank_file(rank) for rank in workers if not manifest.has(rank)]:
+            raise CheckpointError(f"{manifest.path(absent[0])} is not there: all workers' files must be in one folder")
+        for name in manifest.files.keys() - {SHARED}:
             verify(manifest.path(name), manifest.files[name])
-            everybody.append(manifest.upgraded({"shared": shared, "own": manifest.content(name, lazily=True)})["own"])
-        return everybody
+        return [manifest.snapshot(rank).own for rank in workers]
 
     def path(self, step: int) -> Path:
         return self.directory / step_folder(step)
@@ -331,6 +412,11 @@ class Manifest:
     folder: Path
     format: int
     files: dict[str, Any]
+    name: str = field(default="", kw_only=True)
+    """Says which folders' files belong together. Earlier releases had none."""
+    has_other_folders: bool = field(default=False, kw_only=True)
+    elsewhere: Mapping[str, Path] = field(default_factory=dict, kw_only=True)
+    """The places of the files that are not in the folder, because they have come from other hosts."""
 
     @classmethod
     def read(cls, folder: Path) -> "Manifest":
@@ -350,10 +436,42 @@ class Manifest:
             return legacy("format_1").manifest_of(folder, stored, damaged)
         if stored.pop("sha256", None) != _digest(stored):
             raise damaged
-        return cls(folder, version, stored["files"])
+        return cls(
+            folder,
+            version,
+            stored["files"],
+            name=stored.get("name", ""),
+            has_other_folders=stored.get("has_other_folders", False),
+        )
+
+    @property
+    def counts(self) -> bool:
+        """Whether this folder knows that all hosts have saved."""
+        return not self.has_other_folders or (self.folder / COUNTS).exists()
 
     def path(self, file: str) -> Path:
-        return self.folder / file
+        return self.elsewhere.get(file, self.folder / file)
+
+    def saved_worker(self, rank: int) -> int:
+        """Returns ``rank`` if that worker has saved here, and otherwise the first one that has."""
+        return int(self.own_file(rank).removeprefix("rank").removesuffix(".pt"))
+
+    def shared(self) -> dict[str, Any]:
+        return self.upgraded({"shared": self.content(SHARED, lazily=True)})["shared"]
+
+    def snapshot(self, rank: int, fresh: Callable[[], Snapshot] | None = None) -> Snapshot:
+        """Returns the state of a saved worker. Its tensors are memory-mapped, so copy what is to stay.
+
+        ``fresh`` captures the run that is going to be restored. Only the checkpoint of an earlier release needs it.
+        """
+        own: dict[str, Any] = {}
+        for name in files_of(rank, self.files):
+            own |= {} if name.startswith("part") else self.content(name, lazily=True)
+        parts = {"shared": self.content(SHARED, lazily=True), "own": own}
+        return Snapshot(**self.upgraded(parts, None if fresh is None else lambda: vars(fresh())))
+
+    def has(self, rank: int) -> bool:
+        return rank_file(rank) in self.files
 
     def own_file(self, rank: int) -> str:
         return rank_file(rank) if rank_file(rank) in self.files else min(name for name in self.files if name.startswith("rank"))

@@ -7,6 +7,7 @@ which all workers share. Metrics are written as ``disttrain train`` writes its o
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from math import gcd
 from pathlib import Path
 from typing import Any, Literal
 
@@ -23,6 +24,7 @@ from disttrain.recording.run_folder import TRAINERS_RECORDS, RunFolder
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.rounds import equal_workers
 from disttrain.training.config.yaml import write_yaml
 from disttrain.training.integrations import worker_files
 from disttrain.training.integrations.handle import Training
@@ -188,7 +190,7 @@ class HostedTraining(Training):
         """Writes this worker's file of a checkpoint."""
         was_held = self._held is not None
         self.release()
-        state = {} if self.merged else self.attached.state_dict()
+        state = {} if self.merged else self._state_to_save()
         accounts = {
             "step": self.step,
             "first_step": self.account.first_step,
@@ -199,6 +201,18 @@ class HostedTraining(Training):
         worker_files.write(path, state, accounts)
         if was_held:
             self._hold()
+
+    def _state_to_save(self) -> dict[str, Any]:
+        """Leaves what is equal on several workers of a host to the first of them."""
+        world, strategy = self.world, self.attached.strategy
+        if self.site is not None or world.site.size > 1 or not world.hosts.numbers:
+            return self.attached.state_dict()
+        of_a_host = world.hosts.group_size if world.hosts.are_several else world.size
+        num_equal = of_a_host if strategy.replicated else gcd(of_a_host, equal_workers(strategy))
+        first = world.rank - world.rank % num_equal
+        if first == world.rank:
+            return self.attached.state_dict()
+        return self.attached.state_dict(without_equal=True) | {worker_files.EQUAL_TO: first}
 
     def log_checkpoint_lag(self, name: str) -> None:
         if self.weights_step < self.step and logs_for_host(self.world):

@@ -2,14 +2,18 @@
 
 The Trainer of transformers or Lightning saves only worker 0's model and optimizer. But each worker has the strategy's state, and
 its own weights and optimizer state if those differ between workers. Our hooks write that on each worker's own disk, so a
-checkpoint costs the link nothing. Paths may be URLs that fsspec knows, as Lightning's may.
+checkpoint costs the link nothing. What is equal on the workers of a host is in the first one's file alone. Paths may be URLs that
+fsspec knows, as Lightning's may.
 """
 
+import re
+import socket
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
 
 from disttrain.core.errors import UserError
 from disttrain.worlds.world import World
@@ -17,6 +21,8 @@ from disttrain.worlds.world import World
 ACCOUNTS = "accounts"
 """The key of a file's step, bytes and seconds. The other keys are ``Attachment.state_dict()``'s. They are absent once training
 has ended, and the workers' models have been merged into one."""
+EQUAL_TO = "equal_to"
+"""The key of the worker whose file has the rest of this one's state."""
 
 
 @dataclass(frozen=True)
@@ -48,12 +54,26 @@ def remove(path: str) -> None:
 
 def read(path: str, step: int) -> Saved:
     """Returns the content of a worker's file. It raises nothing, because the other workers must learn of a failure too."""
+    saved = _read(path, step)
+    if EQUAL_TO not in saved.state:
+        return saved
+    own = dict(saved.state)
+    first = _read(re.sub(r"\d+(?=\.pt$)", str(own.pop(EQUAL_TO)), path), step)
+    if not first.state:
+        return Saved(accounts=saved.accounts, missing=first.missing, damage=first.damage)
+    return Saved(first.state | own | {"strategy": first.state["strategy"] | own["strategy"]}, saved.accounts)
+
+
+def _read(path: str, step: int) -> Saved:
     try:
         files, place = url_to_fs(path)
         if not files.exists(place):
             return Saved(missing=f"{path} is missing")
-        with files.open(place, "rb") as file:
-            state = dict(torch.load(file, map_location="cpu", weights_only=True))
+        if isinstance(files, LocalFileSystem):
+            state = dict(torch.load(place, map_location="cpu", weights_only=True, mmap=True))
+        else:
+            with files.open(place, "rb") as file:
+                state = dict(torch.load(file, map_location="cpu", weights_only=True))
         accounts = state.pop(ACCOUNTS, {})
         if accounts.get("step", step) != step:
             return Saved(missing=f"{path} is of step {accounts['step']}")
@@ -71,16 +91,18 @@ def agree(saved: Saved, step: int, world: World) -> Saved:
         UserError: on all workers, if they are at different steps, or if a file is damaged.
     """
     own = {"step": step, "missing": saved.missing, "damage": saved.damage, "worker": saved.state.get("worker")}
-    everybody = world.exchange_metadata(own)
+    everybody = world.exchange_metadata(own | {"host": socket.gethostname()})
+    hosts = [f" on {each.get('host')}" if world.hosts.are_several else "" for each in everybody]
     for rank, each in enumerate(everybody):
         if each["step"] != everybody[0]["step"]:
-            raise UserError(f"worker 0 begins at step {everybody[0]['step']}, and worker {rank} at step {each['step']}: "
-                            "resume from the same checkpoint on every host")  # fmt: skip
+            raise UserError(f"worker 0{hosts[0]} begins at step {everybody[0]['step']}, and worker {rank}{hosts[rank]} at step "
+                            f"{each['step']}: resume from the same checkpoint on every host, and copy it to one "
+                            "that lacks it")  # fmt: skip
         if each["damage"]:
-            raise UserError(f"on worker {rank}, {each['damage']}: resume from an earlier checkpoint, or delete this file to go "
-                            "on from the checkpoint's model")  # fmt: skip
+            raise UserError(f"on worker {rank}{hosts[rank]}, {each['damage']}: resume from an earlier checkpoint, or delete this "
+                            "file to go on from the checkpoint's model")  # fmt: skip
     reasons = [_mismatch_reason(each["worker"], rank, world.size) for rank, each in enumerate(everybody)]
-    reasons += [each["missing"] for each in everybody]
+    reasons += [each["missing"] + host for each, host in zip(everybody, hosts, strict=True) if each["missing"]]
     if len({each["worker"] is None for each in everybody}) > 1:
         reasons.append("only some workers have a state in the checkpoint")
     reason = next(filter(None, reasons), "")

@@ -74,7 +74,7 @@ def shard_optimizer_state(config: RunConfig, strategy: Strategy, optimizer: Opti
     """Shards the optimizer's state inside the replica group: by matrices if the optimizer supports that, else by parameters."""
     assert isinstance(strategy, LocalUpdates)
     assert strategy.groups is not None
-    lane = strategy.groups.own_steps
+    lane = strategy.groups.inside[0]
     if isinstance(optimizer, MatrixOptimizer):
         settings = config.optimizer if is_from_config else optimizer.config
         optimizer.shard(lane, getattr(settings, "sharding", None) or "float32", across_hosts=True)  # the group is the user's

@@ -4,7 +4,9 @@
 shares, both to checkpoints and to the snapshot that a newcomer to an elastic run loads.
 """
 
+import shutil
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,15 +15,19 @@ from disttrain.compression.base import all_finite
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import shard_of
 from disttrain.driver.elastic.member import ElasticMember
+from disttrain.strategies.roles import rounds_of
 from disttrain.training.builtin_loop.passes import PassSize
-from disttrain.training.checkpoint.resume import keeps_its_own, newest_agreed, refuse_other_number, refuse_other_run
+from disttrain.training.checkpoint.finding import Found, find, lacking_text
+from disttrain.training.checkpoint.resume import keeps_its_own, newest_agreed, refuse_other_run, states_to_adopt
 from disttrain.training.checkpoint.saving import Saving
 from disttrain.training.checkpoint.state import KeptObjects, TrainingState
 from disttrain.training.checkpoint.stopping import Stopping
 from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore, Manifest, Snapshot
-from disttrain.training.config.load import with_defaults
+from disttrain.training.checkpoint.tally import Tally
 from disttrain.training.worker.accounts import Account
+from disttrain.training.worker.handshake import HOST_SETTINGS
 from disttrain.training.worker.results import Results
+from disttrain.worlds import World
 
 STUCK_STEPS = 3
 """After so many steps in a row with non-finite gradients, the run has probably diverged."""
@@ -48,7 +54,9 @@ class Checkpoints:
         self._config, self._attached, self._world = results.config, account.attached, account.world
         self.state = state
         every, timeout = self._config.checkpoint.every, self._config.launch.timeout
-        self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn)
+        world = self._world
+        tally = Tally(world.rank, world.size) if world.size > 1 and not world.elastic and world.site.is_leader else None
+        self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn_locally, tally)
 
     def takes_part(self) -> bool:
         """Returns whether this worker must write a part of a checkpoint now. An elastic run may have saved without it."""
@@ -107,18 +115,36 @@ class Checkpoints:
         return self.state.capture(shared, own)
 
     def resume(self) -> None:
-        """Restores the newest checkpoint that is complete, if there is one."""
-        step = self._world.once(lambda world: newest_agreed(self._store, world, self._results.warn))
-        if step is None:
+        """Restores the newest checkpoint that is complete, or else the newest with weights, if there is one."""
+        world, store = self._world, self._store
+        fields = world.once(self._find)
+        if fields is None:
             self._results.say(f"nothing to continue in {self._results.folder.path}: a new run begins")
             return
-        snapshot = self._store.load(step, fresh=self._capture)
-        self._restore_training(snapshot, step)
+        found = Found(*fields)
+        manifest = found.manifest(store)
+        snapshot = manifest.snapshot(found.source, fresh=self._capture)
+        self._restore_training(manifest, found, snapshot)
         self._restore_account(snapshot.shared, snapshot.own)
-        self.saving.last = self._account.step
+        self.saving.last, self.saving.counting = self._account.step, found.step
+        world.site.any(False)  # after this and the next exchange, all processes have read their files
         # Workers without lockstep may have stopped at different steps.
-        self.saving.not_until = int(self._world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
-        self._results.say(f"continuing from step {step} of {self._store.directory}")
+        self.saving.not_until = int(world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
+        if store.leads:
+            store.mark(found.step)
+            shutil.rmtree(store.fetched_folder, ignore_errors=True)
+        self._results.say(f"continuing from step {found.step} of {store.directory}")
+
+    def _find(self, world: World) -> list[Any] | None:
+        """Returns the fields of what is ``Found``. It runs in the worker's leader alone."""
+        store, warn = self._store, self._results.warn
+        if not world.elastic:
+            found = find(store, world, rounds_of(self._attached.strategy).group_size, warn)
+            return None if found is None else list(found)
+        if (step := newest_agreed(store, world, warn)) is None:
+            return None
+        manifest = Manifest.read(store.path(step))
+        return list(Found(step, manifest.format, manifest.saved_worker(store.rank)))
 
     def set_aside(self, member: ElasticMember) -> None:
         """Checks whether a newcomer's newest checkpoint has rounds that the run lacks, because the run's will replace it."""
@@ -129,21 +155,41 @@ class Checkpoints:
                 own = manifest.content(manifest.own_file(store.rank), lazily=True)
                 member.lineage.set_aside(own.get("driver", {}), [manifest.folder])
 
-    def _refuse_another_run(self, shared: dict[str, Any]) -> None:
-        config, settings, world = self._config, self._results.settings, self._world
-        if config.training.own_data and not self._store.leads:  # the saved data are the leader's, which compares them
-            settings = settings | {"data": with_defaults(shared["config"])["data"]}
-        for key, old, new in refuse_other_run(shared["config"], settings, config.strategy, world.elastic):
+    def _refuse_another_run(self, shared: dict[str, Any], found: Found) -> None:
+        """The saved settings are those of a folder's leader. Where hosts may differ, only that host compares them."""
+        config, world = self._config, self._world
+        is_from_this_host = found.source == world.rank and not found.fetched
+        ignored: tuple[str, ...] = () if is_from_this_host or world.elastic else (*HOST_SETTINGS, "model.path")
+        if config.training.own_data and not (self._store.leads and (is_from_this_host or world.elastic)):
+            ignored = (*ignored, "data.")
+        has_other_workers = world.elastic or shared["workers"] != world.size
+        settings = self._results.settings
+        for key, old, new in refuse_other_run(shared["config"], settings, config.strategy, has_other_workers, ignored):
             self._results.say(f"note: {key} is {new} now, was {old}")
-        if shared["workers"] != world.size and not world.elastic:
-            refuse_other_number(config, self._attached.strategy, shared["workers"], world.size)
 
-    def _restore_training(self, snapshot: Snapshot, step: int) -> None:
+    def _tell_what_changes(self, num_saved: int, found: Found, reset_by_the_strategy: str) -> None:
+        size, resets = self._world.size, [reset_by_the_strategy] if reset_by_the_strategy else []
+        causes = [f"the checkpoint is of {num_saved} workers, and this run has {size}"] if num_saved != size else []
+        if found.lost:
+            causes.append(lacking_text(found.lost))
+        if found.lost or size > num_saved:
+            resets.append("a worker without files begins with another one's, and with random numbers of its own")
+        if size != num_saved and self._config.partition.name != "none":
+            resets.append("the samples are partitioned anew")
+        if (causes or resets) and not self._world.elastic:
+            cause = ", and ".join(causes) or "the groups or the settings have changed"
+            self._results.say(f"note: {cause}. So {'; '.join(resets) or 'the samples are divided anew, and nothing is reset'}")
+
+    def _restore_training(self, manifest: Manifest, found: Found, snapshot: Snapshot) -> None:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
-        world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared))
+        world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared, found))
         try:
-            self._attached.rearrange(snapshot.own.get("driver", {}))
-            self.state.load(self._store, step, snapshot, adopts=not keeps_its_own(snapshot, settings, strategy, world.size))
+            self._attached.rearrange(snapshot.own.get("driver", {}), None if world.elastic else snapshot.shared["workers"])
+            has_states = bool(strategy.local) or not strategy.replicated
+            adopts = (bool(found.lost) and has_states) or not keeps_its_own(snapshot, settings, strategy, world.size)
+            to_adopt = partial(states_to_adopt, manifest, found, snapshot, strategy) if adopts else None
+            reset = self.state.load(manifest, snapshot, to_adopt)
+            self._tell_what_changes(snapshot.shared["workers"], found, reset)
             for adjust in snapshot.own.get("adjustments", ()):  # left by the migration of an earlier release's checkpoint
                 adjust(self._attached)
         except (CheckpointError, ValueError) as error:

@@ -3,6 +3,7 @@
 Every function here that takes a ``world`` is a collective: all workers must call it, in the same order.
 """
 
+import os
 import secrets
 import socket
 from collections.abc import Callable
@@ -84,7 +85,9 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
     directory = config.run.directory or ""
     if not directory and (world.rank == 0 or world.elastic):  # otherwise worker 0 makes a new one for all
         directory = str(unused_directory(str(config.run.name)))
-    everybody = introduce(world, info.local_rank, directory=directory, token=secrets.token_hex(4), restarts=info.restarts)
+    own = {"directory": directory, "token": secrets.token_hex(4), "restarts": info.restarts}
+    where = {} if world.elastic else {"path": os.path.abspath(directory)}
+    everybody = introduce(world, info.local_rank, **own, **where)
     try:
         refuse_other_settings(world, config)
         world.debug = launch.debug  # only now, because it adds messages
@@ -99,7 +102,7 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
             folder.claim(config.training.resume == "auto")
         return Handshake(world, folder, world.neighbours, token, config.training.resume == "auto")
     resumes = config.training.resume == "auto" or any(each["restarts"] for each in everybody)
-    members = _claim_together(world, folder, token, resumes, [f"{each['host']}:{each['directory']}" for each in everybody])
+    members = _claim_together(world, folder, token, resumes, [f"{each['host']}:{each['path']}" for each in everybody])
     return Handshake(world, folder, lambda: members, token, resumes)
 
 

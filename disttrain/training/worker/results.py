@@ -47,6 +47,13 @@ class Results:
     def warn(self, text: str) -> None:
         self.say(f"warning: {text}")
 
+    def warn_locally(self, text: str) -> None:
+        """Warns on this worker's own console, even if it does not lead."""
+        if self._world.leads:
+            self.warn(text)
+        else:
+            logger.warning(text)
+
     def open(self, account: Account, step: int) -> None:
         """Opens the run folder's logs to continue after ``step``, if this worker leads."""
         if not self._world.leads:

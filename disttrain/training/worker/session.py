@@ -84,7 +84,9 @@ class Session:
         planned_end = min(config.training.steps, config.training.stop_after or sys.maxsize)
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{handshake.token}", self.strategy.lockstep, planned_end)
         keep = config.checkpoint.keep
-        self._store = self._process.store(self.folder.checkpoints, world.rank, handshake.members, handshake.token, keep)
+        members, token = handshake.members, handshake.token
+        has_other_folders = not world.elastic and world.site.from_leader(lambda: len(members()) < world.size)
+        self._store = self._process.store(self.folder.checkpoints, world.rank, members, token, keep, has_other_folders)
         if self._store.leads and not world.is_newcomer:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
         self._tracing = Tracing(config.recording, world, self.folder, handshake.token, self._results.warn)

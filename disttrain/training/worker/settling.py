@@ -4,12 +4,14 @@ All workers must call the ``settle`` functions, which exchange worker 0's choice
 """
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import AutoConfig, DDPConfig
+from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore
 from disttrain.training.config import RunConfig, load_config
 from disttrain.training.worker.handshake import Handshake, run_and_share
 
@@ -32,9 +34,14 @@ def settle_model(config: RunConfig, handshake: Handshake) -> RunConfig:
     if getattr(config.model, "path", None) is None:
         return config
     metadata: dict[str, Any] = {"revisions": {}, "obstacle": ""}
+    saved = None if handshake.world.elastic else saved_section(handshake, "model")
     try:
         if handshake.world.rank == 0:
-            model = with_commit(config, handshake.folder if handshake.resumes else None).model
+            folder = handshake.folder if handshake.resumes else None
+            if saved is not None and saved["name"] == config.model.name and not handshake.folder.config.is_file():
+                model = config.model.pinned(type(config.model).model_validate_json(json.dumps(saved)))
+            else:
+                model = with_commit(config, folder).model
             metadata["revisions"] = model.model_dump(include={"revision", "base_revision"})
     except UserError as error:
         metadata["obstacle"] = str(error)
@@ -67,6 +74,8 @@ def settle_strategy(config: RunConfig, handshake: Handshake) -> RunConfig:
     if not isinstance(auto, AutoConfig) or world.elastic:
         return config
     strategy = run_and_share(world, lambda: strategy_of(handshake.folder), acts=handshake.resumes and world.rank == 0)
+    if strategy is None:
+        strategy = saved_section(handshake, "strategy")
     if strategy is None and world.size == 1:
         strategy = DDPConfig(buffers=auto.buffers, find_unused_parameters=auto.find_unused_parameters).model_dump(mode="json")
     if strategy is None or strategy["name"] == auto.name:
@@ -76,3 +85,14 @@ def settle_strategy(config: RunConfig, handshake: Handshake) -> RunConfig:
 
 def strategy_of(folder: RunFolder) -> dict[str, Any] | None:
     return load_config(folder.config).config.strategy.model_dump(mode="json") if folder.config.exists() else None
+
+
+def saved_section(handshake: Handshake, section: str) -> dict[str, Any] | None:
+    """Returns a section of the config in any host's newest checkpoint. Only the first host has a config.yaml, and may be lost."""
+    if not handshake.resumes:
+        return None
+    store, own = CheckpointStore(handshake.folder.checkpoints, 0, lambda: [0], token=""), None  # only to read
+    for step in () if handshake.world.rank == 0 and handshake.folder.config.is_file() else store.steps():
+        with suppress(CheckpointError, UserError, KeyError):  # resuming reports it
+            own = own or store.shared(step)["config"][section]
+    return next(filter(None, (each["saved"] for each in handshake.world.exchange_metadata({"saved": own}))), None)

@@ -4,6 +4,7 @@
     python -m simulations.benchmarks.gpu_step times                the modelled steps, with their limit and torch's
     python -m simulations.benchmarks.gpu_step counts --hosts 8     launches, reads and bytes
     python -m simulations.benchmarks.gpu_step memory --gpus 1      the peak above DDP's, for Llama-1B
+    python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
     python -m simulations.benchmarks.gpu_step times --commit 3c59eab
 
@@ -33,6 +34,9 @@ COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe",
 """The models of the two tables, and whether they are sharded."""
 WEIGHED = [("quantized", {}), ("quantized", {"bits": 2}), ("econtrol", {}), ("quantized", {"bits": 2, "delay": 1})]
 """The strategies and settings of the table of memory."""
+LINK_OF_ROUNDS = 10
+CO2_AS_FITTED = {"keeps_progress": True, "fits_link": False}
+"""The instrument has no clock by which ``co2`` could fit its period."""
 
 
 def setting(text: str) -> tuple[str, Any]:
@@ -50,8 +54,10 @@ def new_parser() -> argparse.ArgumentParser:
         "python -m simulations.benchmarks.gpu_step", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add, settings = parser.add_argument, {"type": setting, "nargs": "+", "action": "extend", "metavar": "NAME=VALUE"}
-    add("what", nargs="?", choices=["times", "counts", "memory", *MODELS], help="a table, or the model of a single case")
-    add("--hosts", type=int, nargs="+", help="default: 2 and 8 for times and memory, 2 and 64 for counts, 2 for a single case")
+    add(
+        "what", nargs="?", choices=["times", "counts", "memory", "rounds", *MODELS], help="a table, or the model of a single case"
+    )
+    add("--hosts", type=int, nargs="+", help="default: 2 and 8 for a table, but 2 and 64 for counts; 2 for a single case")
     add("--gpus", type=int, default=8, help="in each host")
     add("--links", type=int, nargs="*", default=LINKS, choices=LINKS, help="in Gbit/s")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
@@ -90,7 +96,7 @@ def measured(case: Case, links: Iterable[int], checkout: Path) -> Result:
     name = f"{tables.name_of(case)}, {case.hosts} hosts, {case.strategy} {dict(case.settings) or ''}".strip()
     print(f"{name} …", file=sys.stderr)
     result = measure(case, links, checkout)
-    if not result.is_steady:
+    if not result.is_steady and case.period == 1:  # the round before the last has had nothing to land
         print(f"{name}: the last two steps differ in their launches, and only the last is shown: try --steps", file=sys.stderr)
     return result
 
@@ -110,6 +116,23 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
     if options.what == "memory":
         cases = [case_of(options, "llama-1b", False, hosts) for hosts in options.hosts or [2, 8]]
         yield tables.memory_table([[measured(each, (), checkout) for each in weighed(case)] for case in cases])
+    if options.what == "rounds":
+        rows = [
+            in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
+        ]
+        yield tables.rounds_table([row for each in rows for row in each])
+
+
+def in_rounds(case: Case, hosts: Iterable[int], checkout: Path) -> Iterator[tuple[Result, Result]]:
+    """Yields ``gossip`` and ``co2`` beside a host alone. The rounds of ``co2`` are as short as the link allows."""
+    alone = measured(replace(case, strategy="ddp"), [LINK_OF_ROUNDS], checkout)
+    for number in hosts:
+        gossip = replace(case, hosts=number, strategy="gossip", settings={"period": 4})
+        co2 = replace(case, hosts=number, strategy="co2", settings=CO2_AS_FITTED)
+        link_seconds = measured(co2, [LINK_OF_ROUNDS], checkout).times[LINK_OF_ROUNDS].link_seconds
+        period = int(link_seconds / alone.times[LINK_OF_ROUNDS].step_seconds) + 1
+        for each in (replace(co2, settings=CO2_AS_FITTED | {"period": period}), gossip):
+            yield measured(each, [LINK_OF_ROUNDS], checkout), alone
 
 
 def weighed(case: Case) -> list[Case]:

@@ -72,10 +72,18 @@ class Case:
         return bool(self.settings.get("delay"))
 
     @property
+    def period(self) -> int:
+        """The steps of a round, if the settings name them. Counts are then of the last round, and times its mean."""
+        return int(self.settings.get("period", 1))
+
+    @property
     def num_steps(self) -> int:
         return self.steps or self._fewest_steps
 
     @property
     def _fewest_steps(self) -> int:
-        """A step is the time between two ends. With a delay, the first replayed step has no message to wait for."""
-        return WARM_UP_STEPS + 2 + self.is_delayed
+        """A step is the time between two ends. With a delay, the first replayed step has no message to wait for.
+
+        The second round is the first in which an exchange lands.
+        """
+        return max(WARM_UP_STEPS + 2 + self.is_delayed, (2 + -(-WARM_UP_STEPS // self.period)) * self.period)

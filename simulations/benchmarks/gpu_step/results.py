@@ -42,7 +42,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True)
 class Counts:
-    """The counts of one GPU in one step.
+    """The counts of one GPU in one step, or in one round.
 
     Attributes:
         launches: by owner, the kernels, copies and collectives.
@@ -74,7 +74,7 @@ class Counts:
 
 @dataclass(frozen=True)
 class Times:
-    """The modelled times of a step with one link, in seconds.
+    """The modelled times of a step with one link, in seconds. With rounds, all but the first two are of a whole round.
 
     Attributes:
         limit_seconds: the step if coding is free, and the link is busy from the start of the last backward pass.
@@ -121,10 +121,11 @@ class Result:
 def result_of(
     case: Case, entries: Sequence[Entry], links: Iterable[int], launch_order: bool, notes: list[str], peak_bytes: float
 ) -> Result:
-    last = [entry for entry in entries if entry.step == case.num_steps - 1]
+    first = case.num_steps - case.period
+    last = [entry for entry in entries if entry.step >= first]
     counts = _counts(case, last)
-    launches_before = sum(entry.launches for entry in entries if entry.step == case.num_steps - 2)
-    times = {link: _times(entries, last, COSTS.ETHERNET_BYTES_PER_SECOND[link], launch_order) for link in links}
+    launches_before = sum(entry.launches for entry in entries if first - case.period <= entry.step < first)
+    times = {link: _times(entries, last, COSTS.ETHERNET_BYTES_PER_SECOND[link], launch_order, case.period) for link in links}
     return Result(case, counts, times, launches_before == counts.launches.total(), launch_order, notes, peak_bytes)
 
 
@@ -169,9 +170,10 @@ def _work(entries: Sequence[Entry]) -> Work:
     )
 
 
-def _times(entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, launch_order: bool) -> Times:
+def _times(entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, launch_order: bool, period: int) -> Times:
     timeline = Timeline(entries, bytes_per_second, launch_order)
-    *_, start, end = (timeline.ends[entry] for entry in entries if entry.name == END_OF_A_STEP)
+    ends = [timeline.ends[entry] for entry in entries if entry.name == END_OF_A_STEP]
+    start, end = ends[-1 - period], ends[-1]
     gpu_seconds = {owner: work.gpu_seconds for owner, work in _work_by("owner", step).items()}
     host_seconds = {thread: work.host_seconds for thread, work in _work_by("thread", step).items()}
     messages = [entry for entry in step if entry.resource == "ethernet"]
@@ -184,7 +186,9 @@ def _times(entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: fl
         moments["the first message between hosts starts"] = min(timeline.starts[entry] for entry in messages)
         moments["the last one ends"] = max(timeline.ends[entry] for entry in messages)
     moments = {name: time - start for name, time in moments.items()}
-    return Times(end - start, limit_seconds, link_seconds, gpu_seconds, host_seconds, _stops(timeline, step), moments)
+    return Times(
+        (end - start) / period, limit_seconds / period, link_seconds, gpu_seconds, host_seconds, _stops(timeline, step), moments
+    )
 
 
 def _last_backward(step: Sequence[Entry]) -> list[Entry]:

@@ -32,6 +32,22 @@ def counts_table(results: Sequence[Result]) -> str:
     return markdown(heads, [[name_of(each.case), _gpus(each.case), *_counts_line(each.counts)] for each in results])
 
 
+def rounds_table(rows: Sequence[tuple[Result, Result]]) -> str:
+    """Each row has the result of a strategy with rounds over one link, and that of a host alone."""
+    heads = ["model", "GPUs", "strategy", "host's memory ÷ between hosts", "steps that the link needs", "period"]
+    lines = []
+    for result, alone in rows:
+        case, counts = result.case, result.counts
+        (times,), (lone,) = result.times.values(), alone.times.values()
+        exchanged = 2 * counts.bytes_by("gloo", between_hosts=True)  # as much is received as is sent
+        in_memory = case.gpus * (counts.host_bytes + counts.bytes_by("gloo", between_hosts=False))
+        numbers = [f"{in_memory / exchanged:.2f}", f"{times.link_seconds / lone.step_seconds:.1f}", str(case.period)]
+        lines.append(
+            [name_of(case), _gpus(case), f"`{case.strategy}`", *numbers, f"{times.step_seconds / lone.step_seconds:.2f}"]
+        )
+    return markdown([*heads, "step ÷ that of a host alone"], lines)
+
+
 def memory_table(columns: Sequence[Sequence[Result]]) -> str:
     """Each column begins with DDP's result. The cells have the bytes for each parameter above its peak."""
     lines = []

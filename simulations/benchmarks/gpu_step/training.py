@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from importlib.util import find_spec
 from logging.handlers import BufferingHandler
 from typing import Any
 
@@ -35,7 +36,7 @@ def run(case: Case, links: Iterable[int]) -> Result:
     log = BufferingHandler(capacity=10**6)
     logging.getLogger("disttrain").handlers[:] = [log]
     logging.getLogger("disttrain").setLevel(logging.INFO)
-    install(Cluster(case.hosts, case.gpus))
+    install(Cluster(case.hosts, case.gpus, all_send_by_gloo=find_spec("disttrain.worlds.host_world") is not None))
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)

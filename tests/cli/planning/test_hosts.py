@@ -5,7 +5,7 @@ import re
 import pytest
 
 from disttrain.cli.planning import gpu_costs
-from disttrain.cli.planning.choice import ForecastInputs, Worker, fitted, forecast, forecast_to_take, times_of_run
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast, forecast_to_take, times_of_run
 from disttrain.cli.planning.command import advice
 from disttrain.cli.planning.prediction import Link
 from disttrain.cli.planning.sharding import forecasts_of_fsdp
@@ -82,22 +82,21 @@ def test_the_last_backward_pass_hides_gradients(is_sharded, passes):
     assert hidden == pytest.approx(gpu_costs.BACKWARD_SHARE / passes, rel=0.06)
 
 
-def test_rounds_of_sharded_hosts_take_the_relays_time_on_any_link():
-    """The leader copies the model's 4 GB several times, in each direction."""
-    single, sharded = (forecast(LocalSGDConfig(period=4), cluster(100, devices=each, is_sharded=True)) for each in (1, 8))
-    assert 4 * (sharded.step_seconds - single.step_seconds) > 8 * 4 * BILLION / gpu_costs.HOST_BYTES_PER_SECOND
-    assert fitted(CO2Config(), cluster(100, is_sharded=True)).period > fitted(CO2Config(), cluster(100, devices=1)).period
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_hosts_gpus_each_send_a_part_of_a_round_by_a_connection_of_their_own(is_sharded):
+    def exchange_seconds(devices):
+        config = LocalSGDConfig(period=4, group_size=1 if is_sharded else devices)
+        predicted = forecast(config, cluster(100, devices=devices, is_sharded=is_sharded))
+        return 4 * (predicted.step_seconds - 1.0 - predicted.coding_seconds)
+
+    assert exchange_seconds(1) > 4 * BILLION / gpu_costs.GLOO_BYTES_PER_SECOND > 3 * exchange_seconds(8)
 
 
-def test_rounds_of_sharded_hosts_are_gathered():
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_the_rounds_of_many_hosts_take_two_phases(is_sharded):
     config = CO2Config(period=64, keeps_progress=True)
-    two, eight = (forecast(config, cluster(100, hosts, is_sharded=True)).wire_bytes for hosts in (2, 8))
-    assert eight == pytest.approx(7 * two, rel=0.01)
-
-
-def test_gossip_in_groups_passes_the_loopback():
-    exchange = 4 * forecast(RareGossipConfig(), cluster(100, step=0.01)).step_seconds
-    assert exchange > 4 * BILLION * 7 / 8 / gpu_costs.GLOO_BYTES_PER_SECOND
+    two, eight = (forecast(config, cluster(100, hosts, is_sharded=is_sharded)).wire_bytes for hosts in (2, 8))
+    assert 1.7 * two < eight < 3 * two
 
 
 def test_fsdp_over_all_hosts_sends_the_weights_too_and_in_every_pass():

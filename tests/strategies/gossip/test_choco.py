@@ -10,7 +10,7 @@ from disttrain.compression.compressed_mean import draw_keys
 from disttrain.strategies import ChocoConfig, DPSGDConfig
 from disttrain.strategies.gossip.choco import Choco
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
-from disttrain.strategies.gossip.dpsgd import DPSGD
+from disttrain.strategies.gossip.gossip import DPSGD
 from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,

@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.core.errors import UserError
 from disttrain.strategies import DPSGDConfig
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig
-from disttrain.strategies.gossip.dpsgd import DENSE, largest_eigenvalue, stability_bound
+from disttrain.strategies.gossip.late_mixing import DENSE, largest_eigenvalue, stability_bound
 from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,

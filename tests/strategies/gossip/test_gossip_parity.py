@@ -13,7 +13,7 @@ from disttrain.strategies import (
     StochasticGradientPushConfig,
 )
 from disttrain.strategies.gossip.communication import BudgetConfig, SometimesConfig, TriggeredConfig
-from disttrain.strategies.gossip.dpsgd import DPSGD
+from disttrain.strategies.gossip.gossip import DPSGD
 from disttrain.strategies.topology import (
     BaseGraphConfig,
     CompleteConfig,

@@ -2,18 +2,16 @@
 
 import pytest
 import torch
-from hypothesis import given, settings, strategies as st
 
 from disttrain.strategies import DDPConfig, DPSGDConfig
 from disttrain.strategies.gossip.communication import BudgetConfig, SometimesConfig, TriggeredConfig
-from disttrain.strategies.topology import BaseGraphConfig, HypercubeConfig, OnePeerExponentialConfig, RingConfig, in_sites
+from disttrain.strategies.topology import BaseGraphConfig, HypercubeConfig, OnePeerExponentialConfig, RingConfig
 from disttrain.training.config import ConfigError, RunConfig
 from disttrain.training.simulation.engine import Engine
 from disttrain.training.simulation.replicas import Replicas
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from tests.parity import build_model, build_optimizer
-from tests.strategies.gossip.dense import TOPOLOGIES
 
 STEPS = 7
 
@@ -63,14 +61,6 @@ def test_one_site_of_all_is_ddp():
     torch.testing.assert_close(together.strategy.finish(), ddp.strategy.finish())
 
 
-@settings(deadline=None)
-@given(st.sampled_from(TOPOLOGIES), st.integers(1, 6), st.integers(1, 4), st.integers(0, 9))
-def test_sites_hear_each_other_place_by_place(topology, sites, members, t):
-    mixing = topology.build(sites).round(t)
-    W = torch.from_numpy(mixing.matrix())
-    assert torch.allclose(torch.from_numpy(in_sites(mixing, members).matrix()), torch.kron(W, torch.eye(members).double()))
-
-
 def test_each_member_sends_a_part_between_sites_and_all_of_it_inside():
     members, settings = 3, {"topology": RingConfig(), "merge": False}
     sites = engine(DPSGDConfig(**settings, group_size=members), 9)
@@ -78,8 +68,9 @@ def test_each_member_sends_a_part_between_sites_and_all_of_it_inside():
     for g in gradients(9):
         sites.step(g.clone())
     sites.strategy.finish()
-    part = -(-layout.d // members)
-    between, inside = 2 * 4 * part, all_gather_wire_bytes(4 * (part + 1), members)
+    part = sites.strategy.parts.of_the_host.d // members
+    assert layout.numel <= members * part < 1.02 * layout.numel
+    between, inside = 2 * 4 * part, all_gather_wire_bytes(4 * part, members)
     averaging = all_reduce_wire_bytes(4 * layout.numel, members)
     assert sites.world.traffic.wire_bytes - before == STEPS * (between + inside + averaging)
     assert sites.strategy._costs[0] == between + inside

@@ -81,7 +81,7 @@ def test_warming_up_is_ddp_of_all():
 
 def test_the_slow_links_carry_one_delta_for_a_group():
     groups = engine(LocalSGDConfig(period=2, group_size=2), 4)
-    d, counted = groups.replicas.layout.d, []
+    d, counted = groups.strategy.parts[0].of_the_host.d, []
     numel = groups.replicas.layout.numel  # what pads parameters is not averaged
     for g in gradients(4, steps=2):
         before = groups.world.traffic.wire_bytes

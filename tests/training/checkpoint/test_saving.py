@@ -7,8 +7,9 @@ import time
 
 import pytest
 import torch
+from torch.distributed import HashStore
 
-from disttrain.training.checkpoint import store as checkpoint
+from disttrain.training.checkpoint import store as checkpoint, tally
 from disttrain.training.checkpoint.saving import Saving
 from disttrain.training.checkpoint.stopping import Stopping
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
@@ -93,3 +94,34 @@ def test_a_kill_in_the_middle_of_writing_leaves_the_older_ones_whole(server, tmp
     for step in store.steps():
         assert store.fault(step) is None
         assert bool((store.load(step).shared["x"] == step).all())
+
+
+def hosts_with_their_own_folders(tmp_path, monkeypatch, said):
+    store = HashStore()
+    monkeypatch.setattr(tally, "default_store", lambda: store)
+    hosts = []
+    for rank in range(2):
+        stopping = Stopping(StopRequest(), tmp_path / "stop", lockstep=True, planned_end=1000)
+        own = CheckpointStore(tmp_path / str(rank), rank, lambda rank=rank: [rank], "t", keep=1, has_other_folders=True)
+        hosts.append((own, Saving(own, stopping, 1, 0.05, lambda: Snapshot({}, {}), said.append, tally.Tally(rank, 2))))
+    return hosts
+
+
+def test_a_host_keeps_a_checkpoint_that_a_late_one_may_count(tmp_path, monkeypatch):
+    said = []
+    (first_store, first), (second_store, second) = hosts_with_their_own_folders(tmp_path, monkeypatch, said)
+    for saving, step in ((first, 1), (first, 2), (second, 1), (second, 2), (first, 3)):
+        saving.save(step)
+        saving.finish()
+    assert second_store.steps() == [2]
+    assert first_store.steps() == [3, 2]
+    assert said[0].startswith("checkpoint of step 1 not saved: worker 1 on ")
+
+
+def test_what_an_abandoned_start_has_left_goes_once_a_checkpoint_counts(tmp_path, monkeypatch):
+    CheckpointStore(tmp_path / "0", 0, lambda: [0], "old", has_other_folders=True).save(50, Snapshot({}, {}), lambda _: False)
+    (store, first), (_, second) = hosts_with_their_own_folders(tmp_path, monkeypatch, [])
+    for saving in (second, first):
+        saving.save(1)
+        saving.finish()
+    assert store.steps() == [1]

@@ -116,9 +116,10 @@ def with_restored_norms(*arguments):
     norms, restore = {}, TrainingState.restore
 
     def restore_and_look(self, *given):
-        restore(self, *given)
+        reset = restore(self, *given)
         states = self._strategy.local | self._strategy.shared
         norms.update({name.partition(".")[0]: float(each.double().norm()) for name, each in states.items()})
+        return reset
 
     TrainingState.restore = restore_and_look
     succeed([in_turn(*arguments)])

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+import torch
 
 import disttrain
 from disttrain.optim import MuonConfig
@@ -48,6 +49,26 @@ def test_co2_and_gossip_learn_and_resume_at_their_defaults(launched, tmp_path):
     assert one == other
     assert all(gain > 0.5 for *_, gain in one.values())
     assert one["gossip"][0] == one["gossip"][1], "only the rounds of co2 depend on the clock"
+
+
+def on_two_hosts(folder):
+    """The digests of a run whose hosts have two workers each, and of its resumption."""
+    quiet()
+    os.environ.update(LOCAL_RANK=str(int(os.environ["RANK"]) % 2), LOCAL_WORLD_SIZE="2")
+    digests = []
+    for checkpoint in (None, f"{folder}/checkpoint-5"):
+        each = trainer(folder, steps=8)
+        disttrain.attach(each, strategy="co2", keeps_progress=True, fits_link=False, period=2)
+        each.train(resume_from_checkpoint=checkpoint)
+        digests.append(digest(each.model))
+    return digests
+
+
+@pytest.mark.slow
+def test_a_host_saves_its_model_and_optimizer_once_and_resumes_bitwise(launched, tmp_path):
+    assert len({each for digests in launched(4, on_two_hosts, tmp_path) for each in digests}) == 1
+    files = [torch.load(tmp_path / f"checkpoint-5/exchange_{rank}.pt", weights_only=True) for rank in range(4)]
+    assert ["optimizer" in each and "anchor" in each["strategy"] for each in files] == [True, False, True, False]
 
 
 def with_and_without_refining(folder):

@@ -1,6 +1,7 @@
 """Says which link a collective takes, with how many bytes and hops. All GPUs of a host share its one link to the other hosts.
 
-By nccl, every GPU of a host is taken to make the same collective in a group like the first one's. By gloo, only the first does.
+Every GPU of a host is taken to make the same collective in a group like the first one's. In a package whose rounds pass a host's
+leader, only the first does by gloo.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,6 +14,7 @@ from simulations.benchmarks.gpu_step.costs import COSTS
 class Cluster(NamedTuple):
     hosts: int
     gpus: int
+    all_send_by_gloo: bool = False
 
     def host_of(self, rank: int) -> int:
         return rank // self.gpus
@@ -37,6 +39,7 @@ class Routes:
         self._num_hosts = len(set(self._hosts))
         self._members_here = self._hosts.count(0)
         self._groups_here = cluster.gpus / self._members_here
+        self._gloo_groups_here = self._groups_here if cluster.all_send_by_gloo else 1
 
     def all_reduce(self, transport: str, num_bytes: int) -> Way:
         """Takes a ring's bytes and a tree's hops, whichever nccl would choose. Between two hosts, its tree sends half as much."""
@@ -72,7 +75,7 @@ class Routes:
     def _between(self, transport: str, num_bytes: float, hops: int, connections: int = 1) -> Way:
         if transport == "gloo":
             seconds = num_bytes / connections / COSTS.GLOO_BYTES_PER_SECOND
-            return Way(transport, "ethernet", round(num_bytes), seconds, hops * COSTS.GLOO_HOP_SECONDS)
+            return Way(transport, "ethernet", round(num_bytes * self._gloo_groups_here), seconds, hops * COSTS.GLOO_HOP_SECONDS)
         latency_seconds = COSTS.NCCL_SECONDS + hops * COSTS.ETHERNET_HOP_SECONDS
         return Way(transport, "ethernet", round(num_bytes * self._groups_here), 0.0, latency_seconds)
 

@@ -1,7 +1,8 @@
-"""D-PSGD: a local step, and mixing with the peers' parameters.
+"""``gossip`` and ``dpsgd``: a local step, mixing with the peers' parameters, and one merge of all models at the end.
 
-"Can Decentralized Algorithms Outperform Centralized Algorithms?" (arXiv 1705.09056). With W the round's mixing matrix, u_i the
-optimizer's update at x_i:
+``gossip`` is D-PSGD with rare exchanges, which that merge makes up for: "On the Surprising Effectiveness of a Single Global
+Merging in Decentralized Learning" (arXiv 2507.06542). D-PSGD itself is from "Can Decentralized Algorithms Outperform Centralized
+Algorithms?" (arXiv 1705.09056). With W the round's mixing matrix, u_i the optimizer's update at x_i:
 
     combine while adapt    x_i ← Σ_j W_ij x_j − u_i(x_i)       the exchange of x runs while forward and backward compute u(x)
     adapt, then combine    x_i ← Σ_j W_ij (x_j − u_j(x_j))     workers wait for it
@@ -14,24 +15,12 @@ parameters x' that they have sent at the same later step, so that the sum is pre
 
     D rounds late          x_i ← x_i + Σ_j W'_ij (x'_j − x'_i) − u_i(x_i),    W' and x' those of D rounds before
 
-If W is the mixing of every round, then x(t + 1) = x(t) − (I − W) x(t − D). Along an eigenvector of I − W with eigenvalue μ that
-is z^(D+1) − z^D + μ = 0, whose roots are all inside the unit circle if and only if
-
-    0 < μ < 2 sin(π / (2 (2D + 1))):    2 for D = 0, then 1, 0.618, 0.445, 0.347, …
-
-(Levin and May, "A note on difference-delay equations", Theoretical Population Biology 9, 1976). Beyond this bound workers
-overshoot their peers by more in every round. Mixing at a rate γ, W_γ = I − γ (I − W), makes every μ smaller by that factor.
-
-Where rounds differ, as in matchings, we require the largest μ of any round to be below the bound. That is a rule, not a theorem.
-It was on the safe side wherever it was tried (`tests/strategies/gossip/test_delay.py`): such rounds take turns, and a worker
-without a peer in a round cannot overshoot in it.
+`late_mixing.py` has the condition under which that converges.
 """
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Annotated, ClassVar, Literal
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -39,16 +28,17 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import WindowConfig
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
-from disttrain.strategies.in_groups import HostsAsWorkers, needs_of_groups
+from disttrain.strategies.gossip.late_mixing import check_delay
+from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.needs import Need
 from disttrain.strategies.roles import Blocks, Cadence, HasBlocks
 from disttrain.strategies.rounds import Pending
 from disttrain.strategies.topology import Mixing, Topology
-from disttrain.worlds.groups import check_division
-from disttrain.worlds.world import Lane, World
+from disttrain.worlds.part_owners import check_division
+from disttrain.worlds.world import World
 
 
-class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
+class DPSGD(HasBlocks, Gossip):
     """Starts an exchange after a round's last step, and adds its flow before a later optimizer step, or at once.
 
     All methods run in the training loop's thread. In an elastic run, the lane's job also calls :meth:`mixing_after`.
@@ -64,7 +54,7 @@ class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._slots = self.config.delay + 1
-        self._pending = Pending([layout.d] * self._slots, x, self.land)
+        self._pending = Pending([self.parts.layout.d] * self._slots, self._peer_distance, self.land)
 
     @property
     def cadence(self) -> Cadence:
@@ -85,7 +75,8 @@ class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
         """Starts the exchange. If that outlasts this call, it gets a copy, because a script may write to the parameters."""
         number = self.steps // self.period
         waits = self.config.order == "adapt_then_combine"
-        self._pending.post(number % self._slots, self.start(mixing, self.x if waits else self.x.clone()))
+        own = self.parts.own(self.x)
+        self._pending.post(number % self._slots, self.start(mixing, own.clone() if own is self.x and not waits else own))
         if waits:
             self._mix(number)
 
@@ -99,14 +90,14 @@ class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
         flow = self._pending.take(number % self._slots)
         if flow is not None:
             with self.world.part.live():
-                self.x += flow
+                self.parts.add_to(self.x, flow)
 
     def settle(self) -> None:
         if self.config.order == "combine_while_adapt":
             self._pending.settle()
 
     def restart(self, origin: Tensor) -> None:
-        self._pending.discard()
+        self.forget(self._pending)
 
     def join(self) -> None:
         """Drops pending flows: the worker that handed over its state adds them itself."""
@@ -116,10 +107,6 @@ class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
     @property
     def gradients_due(self) -> bool:
         return self.groups is not None
-
-    @property
-    def gradient_lanes(self) -> Sequence[Lane]:
-        return () if self.groups is None else self.groups.steps
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -133,41 +120,6 @@ class DPSGD(HostsAsWorkers, HasBlocks, Gossip):
     def description(self) -> str:
         late = f"; added {self.config.delay} rounds late" if self.config.delay else ""
         return super().description + late
-
-
-DENSE = 512
-"""The largest number of workers for which eigenvalues are computed; for more they are bounded."""
-
-
-def stability_bound(delay: int) -> float:
-    """Returns the bound for the eigenvalues of I − W if flows are added ``delay`` rounds late."""
-    return 2 * math.sin(math.pi / (2 * (2 * delay + 1)))
-
-
-def largest_eigenvalue(mixing: Mixing) -> float:
-    """Returns the largest eigenvalue of I − W of a symmetric round.
-
-    For many workers it is an upper bound, after Gershgorin, which is exact for matchings and regular graphs with two colours.
-    """
-    if mixing.size > DENSE:
-        return 2 * float(mixing.weights.sum(1).max())
-    identity = torch.eye(mixing.size, dtype=torch.float64, device="cpu")
-    return float(torch.linalg.eigvalsh(identity - torch.from_numpy(mixing.matrix())).max())
-
-
-def check_delay(topology: Topology, delay: int, mixing_rate: float, everybody: bool = False) -> None:
-    """Raises ValueError unless workers converge although flows are added ``delay`` rounds late."""
-    if not delay or topology.size == 1:
-        return
-    if not topology.symmetric:
-        raise ValueError(f"delay={delay} needs links in both directions, and {topology.name} is one-way: take base_graph or ring")
-    steepest = max(largest_eigenvalue(topology.round(t)) for t in range(topology.period or 1))
-    steepest = max(steepest, 1.0 if everybody else 0.0)
-    bound = stability_bound(delay)
-    if mixing_rate * steepest < bound * (1 - 1e-9):
-        return
-    stable = math.ceil(1000 * bound / steepest - 1 - 1e-6) / 1000
-    raise ValueError(f"with delay={delay} workers overshoot their peers: take mixing_rate={stable} or less, or a shorter delay")
 
 
 @strategies.register

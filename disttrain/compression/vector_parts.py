@@ -1,0 +1,119 @@
+"""Cuts the vectors of a round into the parts that the workers of a host send, and joins the parts of a result.
+
+The parts are those of `stacks.py`, as for gradients. They do not depend on the number of hosts.
+"""
+
+from collections.abc import Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.stacks import FLAT, Segment, Stack, Stacking
+from disttrain.compression.vector_passes import fresh_empty
+from disttrain.core.parameters import Layout, Unit, copy_each_
+from disttrain.worlds.host_world import HostWorld
+from disttrain.worlds.part_owners import joined
+
+
+class Uncut:
+    """Stands for :class:`VectorParts` where every worker sends its whole vector.
+
+    Attributes:
+        layout: the layout of what this process sends.
+        of_the_host: the layout of what all processes of its host send together.
+    """
+
+    def __init__(self, layout: Layout, of_the_host: Layout | None = None) -> None:
+        self.layout = layout
+        self.of_the_host = of_the_host or layout
+
+    def own(self, x: Tensor) -> Tensor:
+        """Returns what this process sends of its workers' vectors ``[L, d]``."""
+        return x
+
+    def whole(self, own: Tensor) -> Tensor:
+        """The reverse of :meth:`own`, also for the single row of a mean. All workers must call it, in the loop's thread."""
+        return own
+
+    def add_to(self, x: Tensor, own: Tensor) -> None:
+        """Adds :meth:`whole` to the vectors ``x [L, d]``, without memory for all of it."""
+        x.add_(own)
+
+
+class VectorParts(Uncut):
+    """The parts of vectors with the ``whole`` layout, which are equal inside each host. By default, they are flat."""
+
+    def __init__(self, whole: Layout, hosts: HostWorld, stacking: Stacking | None = None) -> None:
+        self._whole, self._hosts = whole, hosts
+        self._stacking = stacking or Stacking(whole, lambda _: FLAT, hosts.group_size, num_servers=1)
+        self._parts = {unit.name: unit for unit in self._stacking.part_layout.units}
+        starts = [*(unit.offset for unit in whole.units[1:]), whole.d]
+        gaps = (slice(unit.offset + unit.numel, stop) for unit, stop in zip(whole.units, starts, strict=True))
+        self._gaps = [gap for gap in gaps if gap.start < gap.stop]
+        super().__init__(self._layout_at(hosts.places), self._layout_at(range(hosts.group_size)))
+
+    def _layout_at(self, places: range) -> Layout:
+        part = self._stacking.part_layout
+        units = [
+            Unit(f"{unit.name} at place {place}", unit.shape, number * part.d + unit.offset)
+            for number, place in enumerate(places)
+            for unit in part.units
+        ]
+        return Layout(tuple(units), len(places) * part.d)
+
+    def own(self, x: Tensor) -> Tensor:
+        """Returns a new tensor, with a row for each host. It reads only these parts of large stacks."""
+        x, places = self._hosts.of_hosts(x), self._hosts.places
+        vectors = self._by_name(x)
+        own = x.new_zeros(len(x), len(places), self._stacking.part_layout.d)
+        targets: list[Tensor] = []
+        values: list[Tensor] = []
+        for stack in self._stacking.stacks:
+            parts, of_stack = self._stacking.parts(stack), self._parts[stack.name].flat(own)
+            if parts.by_columns and parts.rows > 1:
+                of_stack.copy_(parts.cut(stack.read(vectors))[:, places.start : places.stop])
+                continue
+            for number, place in enumerate(places):
+                for start, segment in _segments_in(stack, place * parts.numel, (place + 1) * parts.numel):
+                    targets.append(of_stack[:, number, start : start + segment.numel])
+                    values.append(segment.of(vectors))
+        copy_each_(targets, values)
+        return own.flatten(1)
+
+    def whole(self, own: Tensor) -> Tensor:
+        x = fresh_empty(own[:, :1].expand(-1, self._whole.d))
+        if self._gaps:
+            torch._foreach_zero_([x[:, gap] for gap in self._gaps])
+        for targets, values in self._gathered(own, self._by_name(x)):
+            copy_each_(targets, values)
+        return self._hosts.of_workers(x)
+
+    def add_to(self, x: Tensor, own: Tensor) -> None:
+        for targets, values in self._gathered(own, self._by_name(x)):
+            torch._foreach_add_(targets, [self._hosts.of_workers(each).expand(len(x), -1) for each in values])
+
+    def _by_name(self, x: Tensor) -> dict[str, Tensor]:
+        return {unit.name: unit.flat(x) for unit in self._whole.units}
+
+    def _gathered(self, own: Tensor, vectors: Mapping[str, Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
+        """Gathers one message at a time. Yields its places in the ``vectors``, and its values for each."""
+        by_place = own.unflatten(1, (len(self._hosts.places), -1))
+        for message in self._stacking.messages:
+            units = [self._parts[stack.name] for stack in message]
+            gathered = self._hosts.gather_inside(joined([unit.flat(by_place) for unit in units]))
+            targets: list[Tensor] = []
+            values: list[Tensor] = []
+            for stack, parts in zip(message, torch.split(gathered, [unit.numel for unit in units], dim=-1), strict=True):
+                targets += [segment.of(vectors) for segment in stack.segments]
+                values += stack.split(self._stacking.parts(stack).join(parts))
+            yield targets, values
+
+
+def _segments_in(stack: Stack, start: int, stop: int) -> Iterator[tuple[int, Segment]]:
+    """Yields the parameters' entries between two places of a stack, each with its distance from the first."""
+    offset = 0
+    for segment in stack.segments:
+        first, last = max(start, offset), min(stop, offset + segment.numel)
+        if first < last:
+            yield first - start, Segment(segment.unit, segment.start + first - offset, segment.start + last - offset)
+        offset += segment.numel

@@ -1,0 +1,123 @@
+"""The settings of ``co2``. A config that sets the period or the outer step has the paper's defaults, unless it names others."""
+
+import math
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field, model_validator
+
+from disttrain.compression import Compressor, Identity, RowColumn
+from disttrain.strategies.base import strategies
+from disttrain.strategies.local_updates.co2 import CO2
+from disttrain.strategies.local_updates.diloco import SlowMoConfig
+from disttrain.strategies.local_updates.engine import Landing
+from disttrain.strategies.local_updates.outer_step import OuterStep
+
+MOST_WARMUP_ROUNDS = 10
+AS_IN_THE_PAPER: Mapping[str, Any] = {
+    "keeps_progress": False,
+    "fits_link": False,
+    "period": 12,
+    "compressor": Identity(),
+    "outer_lr": 1.0,
+    "outer_momentum": 0.2,
+    "penalty": "gap",
+    "group_size": 1,
+}
+"""The defaults of a config whose workers do not keep their progress."""
+SET_THE_ROUNDS = ("period", "outer_lr", "outer_momentum", "penalty", "clip")
+"""The settings with which ``keeps_progress`` is false by default."""
+
+
+@strategies.register
+class CO2Config(SlowMoConfig):
+    """Local steps whose exchange runs in the background for a whole round (arXiv 2401.16265)."""
+
+    name: Literal["co2"] = "co2"  # type: ignore[assignment]
+    runs: ClassVar = CO2
+    state_depends_on: ClassVar = ("keeps_progress", "fits_link")
+    keeps_progress: bool = True
+    """Whether a worker keeps what it has learned while that is on its way. false: it begins each round at the common model, as in
+    the paper. That is the default if you set period, outer_lr, outer_momentum, penalty or clip. It changes other defaults, to
+    fits_link=false period=12 compressor.name=identity outer_momentum=0.2 penalty=gap group_size=1."""
+    fits_link: bool = True
+    """Lengthen the rounds until they hide the exchange, and shorten them again. The weights then depend on the clock."""
+    period: int = Field(1, ge=1)
+    """Local steps in a round; with fits_link, the fewest."""
+    compressor: Compressor = RowColumn(bits=2)
+    group_size: Annotated[int, Field(ge=1)] | None = None  # type: ignore[assignment]
+    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange what a round has changed. 1:
+    no groups. null: the workers of a host, if the run spans several."""
+    outer_momentum: float = Field(0.0, ge=0, lt=1)
+    """The outer momentum. Late exchanges bear less of it than others."""
+    penalty: Literal["gap", "none"] = "none"
+    """The number that divides what arrives late. gap: it grows with the distance that the model has moved meanwhile. none: 1."""
+    clip: float | None = Field(None, gt=0)
+    """A limit for every entry of the outer momentum, in the unit of parameters. null: no limit."""
+    warmup_rounds: Annotated[int, Field(ge=0)] | None = None
+    """Rounds at the start in which workers wait for the exchange. null: none if workers keep their progress; else 10, but at most
+    half of the run."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _defaults_that_follow_other_settings(cls, given: Any) -> Any:
+        if not isinstance(given, dict):
+            return given
+        if given.get("keeps_progress", given.keys().isdisjoint(SET_THE_ROUNDS)) is False:
+            return {**AS_IN_THE_PAPER, **given}
+        return {"compressor": Identity(), **given} if given.get("reducer") == "all_reduce" else given  # codes cannot be summed
+
+    @property
+    def outer(self) -> OuterStep:
+        return OuterStep(self.outer_lr, self.outer_momentum, clip=self.clip)
+
+    @property
+    def landing(self) -> Landing:
+        return Landing(self.delay)
+
+    @property
+    def delay(self) -> int:
+        return self.period
+
+    def waited_steps(self, total_steps: int | None) -> int:
+        """Returns the local steps in the first rounds; none by default if the length of the run is unknown."""
+        if self.warmup_rounds is not None:
+            return self.warmup_rounds * self.period
+        if self.keeps_progress:
+            return 0
+        rounds = max(0, (total_steps or 0) - self.warmup_steps) // self.period
+        return min(MOST_WARMUP_ROUNDS, rounds // 2) * self.period
+
+    def as_begun_without_progress(self) -> "CO2Config | None":
+        """Returns the config for a saved run whose workers have not kept their progress; None if the user has set that."""
+        if "keeps_progress" in self.model_fields_set:
+            return None
+        return type(self)(**{key: getattr(self, key) for key in self.model_fields_set}, keeps_progress=False)
+
+    @property
+    def risk(self) -> str:
+        """Says why the outer steps may diverge; empty if they should not.
+
+        On a quadratic, let each round contract the error by 1 − κ. If workers begin each round at the anchor, the outer step is
+        e' = (1 + β) e − (β + ακ/Λ) e⁻, which is stable only if ακ/Λ < 1 − β. (Without delay it is stable up to ακ = 2 (1 + β).)
+        κ is near 1 where rounds are long, so a momentum that works without delay diverges with it, unless there is a penalty.
+        """
+        alpha, beta = self.outer_lr, self.outer_momentum
+        # In the long run, if deltas change little: an outer step is then α / (Λ (1 − β)) times as long as a delta.
+        penalty = (1 + math.sqrt(1 + 4 * alpha / (1 - beta))) / 2 if self.penalty == "gap" else 1.0
+        if self.keeps_progress or alpha / penalty < 1 - beta:
+            return ""
+        return (
+            "outer steps with deltas that are a round late converge only if ακ/Λ < 1 − β, and κ is near 1 where rounds are long: "
+            f"here α/Λ = {alpha:g}/{penalty:.3g} = {alpha / penalty:.3g} and 1 − β = {1 - beta:.3g}; take a smaller "
+            "outer_momentum or outer_lr" + (", or penalty=gap" if self.penalty == "none" else "")
+        )
+
+    def check_steps(self, steps: int) -> None:
+        super().check_steps(steps)
+        rounds = self.warmup_rounds or 0
+        if steps <= (waited := self.warmup_steps + rounds * self.period):
+            raise ValueError(
+                f"steps={steps} is all warm-up: strategy.warmup_rounds={rounds} of strategy.period={self.period} end at step "
+                f"{waited}; take fewer, or strategy.name=slowmo, which always waits"
+            )

@@ -1,0 +1,97 @@
+"""A world whose workers are hosts, for strategies with rounds.
+
+The workers of a host average their gradients in every step, and so have one model. Each of them keeps, codes and sends one part
+of what the host exchanges after a round, to that part's owners on the other hosts: see `part_owners.py`. These messages take
+gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are joined inside the
+host by nccl, and therefore in the loop's thread.
+
+Any group of consecutive workers may take the place of a host.
+"""
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from disttrain.worlds.messages import ONE_VECTOR, Codec
+from disttrain.worlds.part_owners import in_groups, joined, lanes_inside
+from disttrain.worlds.traffic import Traffic
+from disttrain.worlds.world import Lane, MixingRound, World
+
+
+class HostWorld(World):
+    """The groups of ``group_size`` workers of a ``world``. All workers must create it, in the loop's thread.
+
+    A row is a host. It has the parts of all places that live in this process, one after another: one in a real process, and all
+    in a simulation. The primitives block, so call them in a job of one of the ``world``'s lanes.
+
+    Args:
+        has_shards: whether FSDP has made the parts already, so that the workers of a host have different vectors.
+    """
+
+    def __init__(self, world: World, group_size: int, has_shards: bool = False) -> None:
+        self.owners = in_groups(world, group_size, 1 if has_shards else group_size, in_step=False)
+        self.group_size = group_size
+        self.places = range(min(self.owners.across), max(self.owners.across) + 1)
+        self._across = list(self.owners.across.values())
+        self._for_sums = next(lane for lane in lanes_inside(world, group_size, "sums", in_step=False) if len(lane.rows))
+        self._for_sums.traffic = Traffic()  # a simulation has nothing to send there
+        first = self._across[0]
+        self.size, self.rank = first.size, first.rank
+        self.ids = self.positions = first.positions
+        self.traffic, self.debug, self.device = world.traffic, world.debug, world.device
+
+    @property
+    def inside(self) -> Sequence[Lane]:
+        """For each host of this process, the lane of its workers. Only the loop's thread and DDP's hook may use it."""
+        return self.owners.inside
+
+    def of_hosts(self, x: Tensor) -> Tensor:
+        """Returns a row for each host, from rows ``[L, d]`` that are equal inside each."""
+        return x[:: len(self.places)]
+
+    def of_workers(self, x: Tensor) -> Tensor:
+        """The reverse of :meth:`of_hosts`. A single row stays one, which broadcasts."""
+        return x if len(x) == 1 else x.repeat_interleave(len(self.places), dim=0)
+
+    def gather_inside(self, parts: Tensor) -> Tensor:
+        """Turns the parts ``[hosts, places here, b]`` into those of all places. All workers call it, in the loop's thread."""
+        sent = parts.to(self.device) if self.inside[0].has_nccl else parts  # only some workers may have offloaded theirs
+        gathered = [lane.gather(own) for lane, own in zip(self.inside, sent, strict=False)]  # a mean has one row for all hosts
+        return (gathered[0] if len(gathered) == 1 else torch.cat(gathered)).to(parts.device)
+
+    def over_parts(self, values: Tensor) -> Tensor:
+        has_all_parts = len(self.places) == self.group_size
+        return values if has_all_parts else self._for_sums.gather(values).sum(1)
+
+    def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
+        raise TypeError("the hosts' world is used inside the jobs of a lane, and has no lanes of its own")
+
+    def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
+        return self._by_place(x, lambda lane, own: lane.exchange(own, round))
+
+    def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
+        return self._by_place(x, lambda lane, own: lane.exchange_with(own, peers))
+
+    def _by_place(self, x: Tensor, primitive: Callable[[Lane, Tensor], Tensor]) -> Tensor:
+        """Gives each place's lane an equal share of the columns. A primitive treats all columns alike, so any share will do."""
+        shares = x.tensor_split(len(self._across), dim=-1)
+        return joined([primitive(lane, own) for lane, own in zip(self._across, shares, strict=True)])
+
+    def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
+        return primitive(x)  # the lanes count the bytes
+
+    def _mean(self, x: Tensor) -> Tensor:
+        return self._by_place(x, World.mean)
+
+    def _gather(self, x: Tensor) -> Tensor:
+        return self._by_place(x, World.gather)
+
+    def _transpose(self, x: Tensor) -> Tensor:
+        return self._by_place(x, World.transpose)
+
+    def _broadcast(self, x: Tensor) -> Tensor:
+        return self._by_place(x, World.broadcast)
+
+    def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
+        raise TypeError("the lanes make this exchange: call exchange() or exchange_with()")
