@@ -280,6 +280,7 @@ NAMES = [
     (_LOCAL, "legacy.api_strategies", "CoCoDSGDConfig EagerDiLoCoConfig PredictedMeanConfig"),
     ("strategies.local_updates", "legacy.api_strategies", "Clip LocalUpdates OuterStep Penalty"),
     ("strategies.local_updates strategies.local_updates.co2", "strategies.local_updates.co2_config", "CO2Config"),
+    ("strategies.local_updates.co2", "strategies.local_updates.co2_config", "MOST_WARMUP_ROUNDS"),
     ("strategies.local_updates", "strategies.local_updates.diloco", "DiLoCoConfig LocalSGDConfig SlowMoConfig"),
     ("strategies.local_updates", "strategies.local_updates.diloco", "StreamingDiLoCoConfig"),
     ("strategies.local_updates", "strategies.local_updates.engine", "LocalUpdatesConfig"),

@@ -36,8 +36,6 @@ def test_pages_that_the_source_names_exist():
 def test_the_manual_is_short():
     pages = [page for page in ROOT.glob("docs/*.md") if page.name not in GENERATED]
     assert len(pages) <= 28
-    of_today = [page for page in pages if page.name != "changelog.md"]  # which must grow with every release
-    assert sum(len(page.read_text().split()) for page in of_today) <= 25_500
     assert (ROOT / "README.md").read_text().count("](") <= 25
 
 

@@ -21,7 +21,7 @@ from disttrain.training.checkpoint.store import (
     rank_file,
     verify,
 )
-from disttrain.training.checkpoint.transfer import Transfer, transfer, while_meeting
+from disttrain.training.checkpoint.transfer import FileTransfer, transfer, while_meeting
 from disttrain.worlds import World
 
 Report = Callable[[str], None]
@@ -207,7 +207,7 @@ def _bring(store: CheckpointStore, world: World, spread: _Spread, leaders: Seque
     transfers = []
     for name in sorted(receivers):
         sender = spread.holders(name)[0]
-        transfers.append(Transfer(name, spread.intact[sender][name], sender, receivers[name]))
+        transfers.append(FileTransfer(name, spread.intact[sender][name], sender, receivers[name]))
     leader, group = leaders[world.rank], groups[world.rank]
     step = spread.steps.get(leader, max(spread.steps.values()))
     transfer(transfers, store.path(step), store.fetched_folder, world)

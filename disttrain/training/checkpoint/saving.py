@@ -8,7 +8,7 @@ from typing import NamedTuple
 from disttrain.core.errors import UserError
 from disttrain.training.checkpoint.stopping import Stopping
 from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore, KeepsWaiting, Snapshot
-from disttrain.training.checkpoint.tally import Tally, Verdict
+from disttrain.training.checkpoint.tally import SavingOutcome, Tally
 from disttrain.worlds.process.waiting import MOST_NAMED
 
 SECONDS_AFTER_A_FAILURE = 2.0
@@ -124,7 +124,7 @@ class Saving:
             return f"checkpoint of step {step} not saved: {verdict.silent[0]} has not reported its part in time"
         return "; ".join(verdict.faults[:MOST_NAMED])
 
-    def _decide(self, step: int, verdict: Verdict) -> None:
+    def _decide(self, step: int, verdict: SavingOutcome) -> None:
         if verdict.counts:
             self.counting = step
             self._store.mark(step)

@@ -7,7 +7,6 @@ that exchanges nothing can save too.
 import socket
 import time
 from contextlib import suppress
-from functools import cached_property
 from typing import NamedTuple
 
 from disttrain.training.checkpoint.store import KeepsWaiting
@@ -17,7 +16,7 @@ SAVED = "saved"
 POLL_SECONDS = 0.02
 
 
-class Verdict(NamedTuple):
+class SavingOutcome(NamedTuple):
     counts: bool
     """Whether all workers are known to have saved."""
     faults: list[str]
@@ -31,21 +30,18 @@ class Tally:
 
     def __init__(self, rank: int, num_workers: int) -> None:
         self._rank, self._num_workers = rank, num_workers
-        self._launchers = PrefixStore("disttrain/checkpoints", default_store())
+        shared = PrefixStore("disttrain/checkpoints", default_store())
+        # The shared connection is busy while torch connects a new group. Cloned later, it would wait for a dead launcher.
+        self._store: Store = shared.clone()  # type: ignore[attr-defined]
         self.label = f"worker {rank} on {socket.gethostname()}"
-        self._launchers.set(f"label of {rank}", self.label)
-
-    @cached_property
-    def _store(self) -> Store:
-        """A connection of its own, because the shared one is busy while torch connects a new group."""
-        return self._launchers.clone()  # type: ignore[attr-defined]
+        self._store.set(f"label of {rank}", self.label)
 
     def report(self, name: str, fault: str) -> None:
         """Says that this worker has saved, or why it has not."""
         with suppress(RuntimeError):  # the first host has ended, and nobody asks any more
             self._store.set(f"{name}/{self._rank}", f"{self.label}: {fault}" if fault else SAVED)
 
-    def verdict(self, name: str, keeps_waiting: KeepsWaiting) -> Verdict:
+    def verdict(self, name: str, keeps_waiting: KeepsWaiting) -> SavingOutcome:
         """Waits for the reports of all other workers."""
         keys, started = {rank: f"{name}/{rank}" for rank in range(self._num_workers) if rank != self._rank}, time.monotonic()
         try:
@@ -56,6 +52,6 @@ class Tally:
             reports = [each.decode() for each in self._store.multi_get(answered)] if answered else []
             labels = [self._store.get(f"label of {rank}").decode() for rank in silent[:1]]
         except RuntimeError:  # the first host has ended, perhaps just after it has read all reports
-            return Verdict(False, [], [])
+            return SavingOutcome(False, [], [])
         faults = [each for each in reports if each != SAVED]
-        return Verdict(not (faults or silent), faults, labels)
+        return SavingOutcome(not (faults or silent), faults, labels)

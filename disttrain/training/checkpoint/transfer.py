@@ -23,7 +23,7 @@ SECONDS_BETWEEN_MEETINGS = 1.0
 PLAIN_NAME = re.compile(r"[a-z0-9-]+\.pt")
 
 
-class Transfer(NamedTuple):
+class FileTransfer(NamedTuple):
     name: str
     entry: Mapping[str, Any]
     """The file's size and SHA-256."""
@@ -31,7 +31,7 @@ class Transfer(NamedTuple):
     receivers: Collection[int]
 
 
-def transfer(transfers: Sequence[Transfer], source: Path, target: Path, world: World) -> None:
+def transfer(transfers: Sequence[FileTransfer], source: Path, target: Path, world: World) -> None:
     """Copies files from their senders' ``source`` folders to their receivers' ``target`` folders. All workers must call it.
 
     If any host cannot read or write, all raise a UserError that names it.
@@ -46,7 +46,7 @@ def transfer(transfers: Sequence[Transfer], source: Path, target: Path, world: W
         _send_file(each, source / each.name, target / each.name, world)
 
 
-def _send_file(transfer: Transfer, source: Path, target: Path, world: World) -> None:
+def _send_file(transfer: FileTransfer, source: Path, target: Path, world: World) -> None:
     size, receives = transfer.entry["bytes"], world.rank in transfer.receivers
     for start in range(0, size, PIECE_BYTES):
         piece, fault = torch.zeros(min(PIECE_BYTES, size - start), dtype=torch.uint8, device="cpu"), ""
@@ -69,7 +69,7 @@ def _send_file(transfer: Transfer, source: Path, target: Path, world: World) -> 
     _raise_together(while_meeting(lambda: _fault_of(target, transfer) if receives else "", world), world)
 
 
-def _fault_of(received: Path, transfer: Transfer) -> str:
+def _fault_of(received: Path, transfer: FileTransfer) -> str:
     try:
         verify(received, dict(transfer.entry))
     except CheckpointError as error:
