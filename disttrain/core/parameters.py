@@ -2,7 +2,8 @@
 
 Strategies exchange and mix vectors ``[workers, d]``, not modules. The vector *is* the model: writing to it changes the parameters
 without a copy, and vice versa. Every parameter starts at a multiple of ``alignment`` entries, so that no block of a compressor
-spans two parameters. The entries between parameters are always zero.
+spans two parameters. The entries between parameters are always zero. The vector is real: a complex parameter has a last axis of
+2 in it.
 """
 
 import hashlib
@@ -18,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from disttrain.core.complex_pairs import as_reals, complex_if, shape_as_reals
 from disttrain.core.errors import UserError, did_you_mean
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted, strided_like
@@ -129,24 +131,26 @@ class ParameterVector:
         self._names = {id(parameter): name for name, parameter in self.parameters.items()}
         named = list(self.parameters.items())
         check_alike(named, dtypes=False)
-        dtype = reduce(torch.promote_types, {p.dtype for _, p in named})
+        dtype = reduce(torch.promote_types, {p.dtype.to_real() for _, p in named})
         self.layout = lay_out(named, alignment or alignment_of(dtype))
         self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
         self._slices = dict(self.layout.named(self.x[0]))
         self.permuted = {name: p for name, p in named if self._keeps_strides and is_permuted(p)}
-        views = {name for name, p in named if p.dtype == dtype and p.device == self.x.device} - self.permuted.keys()
-        self._exact_copies = [name for name, p in named if p.dtype == dtype and name not in views]
+        exact = {name: p for name, p in named if p.dtype.to_real() == dtype}
+        views = {name for name, p in exact.items() if p.device == self.x.device} - self.permuted.keys()
+        self._exact_copies = [name for name in exact if name not in views]
         self._memory = {name: self._view_for(self._slices[name], p) if name in views else p.data for name, p in named}
-        self.remainders = {name: torch.zeros_like(self._slices[name]) for name, p in named if p.dtype != dtype}
+        self.remainders = {name: torch.zeros_like(self._slices[name]) for name, _ in named if name not in exact}
         self.reclaim()
         self.read()
 
     def _view_for(self, place: Tensor, parameter: Tensor) -> Tensor:
         """Returns a view of ``place`` with a storage object of its own. Otherwise ``torch.save`` writes the whole vector."""
         if type(place) is not Tensor or place.is_meta or not place.numel():
-            return place
+            return complex_if(parameter, place)
         start = place.storage_offset() * place.element_size()
         view = place.new_empty(0).set_(place.untyped_storage()[start : start + place.nbytes]).view(place.shape)
+        view = complex_if(parameter, view)
         # A 1 × 1 kernel in channels_last is contiguous too. Only its strides tell torch which format the output should have.
         return view.as_strided(view.shape, parameter.stride()) if parameter.is_contiguous() else view
 
@@ -189,22 +193,29 @@ class ParameterVector:
         """Copies the parameters that are not views into the vector, and adds their remainders."""
         self._copy(self._memory, self._slices)
         for name, remainder in self.remainders.items():
-            torch.add(remainder, self._memory[name].to(self.x.device), out=self._slices[name])
+            torch.add(remainder, as_reals(self._memory[name]).to(self.x.device), out=self._slices[name])
+
+    def drop_remainders(self) -> None:
+        """Makes the vector equal to the parameters, after a script has overwritten those."""
+        for remainder in self.remainders.values():
+            remainder.zero_()
+        self.read()
 
     def write(self) -> None:
         """Copies the vector into the parameters that are not views, and keeps the rounding errors as remainders."""
         self._copy(self._slices, self._memory)
         for name, remainder in self.remainders.items():
-            self._memory[name].copy_(self._slices[name])
-            torch.sub(self._slices[name], self._memory[name].to(self.x.device), out=remainder)
+            rounded = as_reals(self._memory[name]).copy_(self._slices[name])
+            torch.sub(self._slices[name], rounded.to(self.x.device), out=remainder)
 
     def _copy(self, sources: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> None:
-        names = self._exact_copies
-        if names and sources[names[0]].device == targets[names[0]].device:
-            torch._foreach_copy_([targets[name] for name in names], [sources[name] for name in names])
+        read = [as_reals(sources[name]) for name in self._exact_copies]
+        written = [as_reals(targets[name]) for name in self._exact_copies]
+        if read and read[0].device == written[0].device:
+            torch._foreach_copy_(written, read)
         else:
-            for name in names:
-                targets[name].copy_(sources[name])
+            for target, source in zip(written, read, strict=True):
+                target.copy_(source)
 
     @contextmanager
     def live(self) -> Iterator[None]:
@@ -218,7 +229,7 @@ class ParameterVector:
     @property
     def rounded(self) -> list[Tensor]:
         """The values of the parameters of a narrower dtype, followed by their remainders."""
-        return [*(self._memory[name] for name in self.remainders), *self.remainders.values()]
+        return [*(as_reals(self._memory[name]) for name in self.remainders), *self.remainders.values()]
 
     def release(self) -> None:
         """Gives the parameters memory of their own again."""
@@ -252,7 +263,7 @@ class FlatParameters(ParameterVector):
         super().__init__(dict(named), alignment)
 
     def _view_for(self, place: Tensor, parameter: Tensor) -> Tensor:
-        return place
+        return complex_if(parameter, place)
 
 
 def exchange_device(device: torch.device) -> torch.device:
@@ -293,7 +304,7 @@ def check_alike(named: list[tuple[str, nn.Parameter]], dtypes: bool = True) -> N
         raise ValueError("the module has no trainable parameter")
     first_name, first = named[0]
     for name, parameter in named:
-        if parameter.device != first.device or (dtypes and parameter.dtype != first.dtype):
+        if parameter.device != first.device or (dtypes and parameter.dtype.to_real() != first.dtype.to_real()):
             common = "dtype and device" if dtypes else "device"
             cure = ONE_GPU_EACH if first.is_cuda and parameter.device != first.device else CONVERT
             raise ValueError(
@@ -310,8 +321,9 @@ def lay_out(named: Sequence[tuple[str, Tensor]], alignment: int = 1) -> Layout:
     """Places parameters one after another, each at a multiple of ``alignment`` entries."""
     units, offset = [], 0
     for name, parameter in named:
-        units.append(Unit(name, tuple(parameter.shape), offset))
-        offset += -(-parameter.numel() // alignment) * alignment
+        unit = Unit(name, shape_as_reals(parameter), offset)
+        units.append(unit)
+        offset += -(-unit.numel // alignment) * alignment
     return Layout(tuple(units), offset)
 
 

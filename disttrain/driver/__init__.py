@@ -2,6 +2,7 @@
 
 Begin with `stepping.py`, which hooks into the optimizer's step, and `attachment.py`, which adds evaluating, ending and saving.
 Gradients leave in backward by `gradient_jobs.py`, in the step by `step_gradients.py`, and with a delay by `late_sending.py`.
+Under a delay, `common_steps.py` checks that a user's loop makes the same steps on all workers.
 
 - `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
 - `model_state/` keeps weights and buffers consistent when a script loads, clamps or copies them.

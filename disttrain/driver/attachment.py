@@ -169,6 +169,8 @@ class Attachment(Stepping):
         Copies of the weights are merged too: in the optimizer's state, in frozen parameters, and torch's ``AveragedModel``.
         """
         self.reclaim(has_ended=True)
+        if self._common_steps is not None:
+            self._common_steps.before_the_end()
         if self._weights is None:
             self.end_with(self.strategy.finish)
         else:
@@ -177,10 +179,10 @@ class Attachment(Stepping):
 
     @torch.no_grad()
     def undo_drift(self) -> None:
-        """Gives replicas worker 0's parameters, if unlike processors have made them differ. All workers must call it."""
+        """Gives replicas worker 0's parameters, if they differ. All workers must call it."""
         if self._drift is not None:
             with self.live():
-                self._drift.finish(self.strategy.x)
+                self._drift.finish(self.strategy.x, self.optimizer)
 
     def merge_average(self, average: nn.Module) -> None:
         """Makes a copy of the model, such as an average of its weights, equal on all workers. All must call it, at any time."""
@@ -276,6 +278,7 @@ class Attachment(Stepping):
             **lineage,
             **({"arrangement": self.strategy.arrangement} if isinstance(self.strategy, HasArrangement) else {}),
             **({"trials_in_children": True} if self._trials is not None and self._trials.watches_children else {}),
+            **({"written_in_passes": sorted(self._trials.written)} if self._trials is not None and self._trials.written else {}),
             **({"buckets": self._hook.saved_buckets.numbers} if self._hook and self._hook.saved_buckets.numbers else {}),
             "rate_factors": self._rates.state(),
             "pace": self.balancer.state(),
@@ -290,6 +293,8 @@ class Attachment(Stepping):
     def in_todays_layout(self, states: Mapping[str, Tensor], saved: dict[str, Any]) -> dict[str, Tensor] | None:
         """Converts the strategy's ``states`` if an earlier release has laid them out differently; otherwise returns None."""
         strategy = self.strategy
+        if self._weights is not None and any(each.is_complex() for each in states.values()):
+            return legacy("complex_vectors").as_pairs(states, self._weights.vector)
         if not isinstance(strategy, InRounds) or saved.get("arrangement", {}).get("by_parts"):
             return None
         is_divided = strategy.has_parts or (self.world.site.size > 1 and not self.world.elastic)
@@ -303,8 +308,8 @@ class Attachment(Stepping):
 
     def prepare_restore(self, saved: dict[str, Any]) -> None:
         """Begins a restore: trains the parameters and groups that were added during the saved run. All workers must call it."""
-        if self._weights is not None and self._weights.prepare_restore(saved) and self._hook is not None:
-            self._hook.lay_out(self._weights.vector.parameters)
+        if self._weights is not None and self._weights.prepare_restore(saved):
+            self._follow_the_vector(self._weights.vector)
 
     def restore_own(self, saved: dict[str, Any]) -> None:
         """Ends a restore. Call it after the parameters, the optimizer and the strategy have been restored."""
@@ -322,6 +327,8 @@ class Attachment(Stepping):
         self._follow_the_choice()
         if self._trials is not None and saved.get("trials_in_children"):
             self._trials.watch_children()
+        if self._trials is not None:
+            self._trials.written = set(saved.get("written_in_passes", ()))
         self.update_ddp_sync()
 
     def state_dict(self, without_equal: bool = False) -> dict[str, Any]:
@@ -370,8 +377,11 @@ class Attachment(Stepping):
             if name not in live and name in states:  # loading the shared state has just created it
                 tensor.copy_(states[name])
         if "parameters" in state_dict:
+            parameters = state_dict["parameters"]
+            if self._weights is not None and parameters.is_complex():
+                parameters = legacy("complex_vectors").as_pairs({"x": parameters}, self._weights.vector)["x"]
             with self.live():
-                self.strategy.x.copy_(state_dict["parameters"])
+                self.strategy.x.copy_(parameters)
             self._load_optimizers_state(unmapped(state_dict["optimizer"], self.strategy.x.device))
         if adopts:
             self.adopt([states])

@@ -8,8 +8,9 @@ of the process, and each runs in the thread of its caller.
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from inspect import signature
 from typing import Any
 
 import torch
@@ -137,32 +138,43 @@ FORMULAS: dict[str, Callable[..., Sent]] = {
     "barrier": _barrier,
 }
 _inside = threading.local()  # marks a thread that is in a collective: some call others, which must not count again
+_counters: list[tuple[Traffic, Callable[[], None]]] = []  # the last one counts
+_watchers: list[Callable[[], None]] = []
+_wrappers = ExitStack()
 
 
-@contextmanager
-def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> Iterator[None]:
+def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> AbstractContextManager[None]:
     """Context that adds the bytes and the waiting of third-party collectives to ``traffic``, and calls ``before`` ahead of each.
 
     Calls from disttrain's own modules are left out, because a ``World`` (a strategy's process group) counts its own traffic.
     So are FSDP's, which stay inside a worker.
     """
-    with ExitStack() as stack:
+    return _listed(_counters, (traffic, before))
+
+
+def watching(before: Callable[[], None]) -> AbstractContextManager[None]:
+    """Context that calls ``before`` ahead of each third-party collective of all processes, and counts nothing."""
+    return _listed(_watchers, before)
+
+
+@contextmanager
+def _listed(entries: list[Any], entry: Any) -> Iterator[None]:
+    """Keeps torch's functions wrapped while any such context lasts. They may end in any order."""
+    if not (_counters or _watchers):
         for module in (dist, distributed_c10d):  # the collectives for objects call the functions of distributed_c10d
             for name, formula in FORMULAS.items():
                 if hasattr(module, name):
-                    stack.enter_context(wrapped(module, name, partial(_count, traffic, formula, before)))
+                    _wrappers.enter_context(wrapped(module, name, partial(_call, formula)))
+    entries.append(entry)
+    try:
         yield
+    finally:
+        entries.remove(entry)
+        if not (_counters or _watchers):
+            _wrappers.close()
 
 
-def _count(
-    traffic: Traffic,
-    formula: Callable[..., Sent],
-    before: Callable[[], None],
-    collective: Callable[..., Any],
-    /,
-    *args: Any,
-    **kwargs: Any,
-) -> Any:
+def _call(formula: Callable[..., Sent], collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     caller = sys._getframe(1).f_globals.get("__name__", "")
     if getattr(_inside, "call", False):
         return collective(*args, **kwargs)
@@ -170,6 +182,12 @@ def _count(
     try:
         if caller.startswith(("disttrain.", "torch.distributed.fsdp.")):
             return collective(*args, **kwargs)
+        if _watchers and _is_of_all(collective, args, kwargs):
+            for watcher in _watchers:
+                watcher()
+        if not _counters:
+            return collective(*args, **kwargs)
+        traffic, before = _counters[-1]
         before()
         tensor, wire_bytes = formula(*args, **kwargs)
         traffic.add(_bytes(tensor), wire_bytes)
@@ -177,3 +195,10 @@ def _count(
             return collective(*args, **kwargs)
     finally:
         _inside.call = False
+
+
+def _is_of_all(collective: Callable[..., Any], args: Any, kwargs: Any) -> bool:
+    if collective.__name__ in ("send", "batch_isend_irecv"):
+        return False
+    group = signature(collective).bind(*args, **kwargs).arguments.get("group")
+    return _size(group) == dist.get_world_size()

@@ -9,15 +9,14 @@ the exchange on some workers, and precede it on others.
 
 from collections.abc import Sequence
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
-from weakref import ref
 
 import torch
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 
 from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.gradient_hooks import after_each_gradient
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import MayDelayGradients
 
@@ -45,9 +44,8 @@ class LateSending:
         self._for_a_call = (FORWARD_SHARE if watched else 1.0) / len(modules)
         for module in modules:
             undo.callback(module.register_forward_hook(UncopiedHook(uncompiled(self._after_forward))).remove)
-        for parameter in watched:  # Python's collector cannot see a cycle through a tensor's hooks
-            hook = partial(_after_backward, ref(self), (1 - FORWARD_SHARE) / len(watched))
-            undo.callback(parameter.register_post_accumulate_grad_hook(hook).remove)  # type: ignore[no-untyped-call]
+        self._for_a_gradient = (1 - FORWARD_SHARE) / max(1, len(watched))
+        after_each_gradient(watched, self._after_gradient, undo)
 
     @property
     def _are_shares_equal(self) -> bool:
@@ -61,6 +59,9 @@ class LateSending:
         if self._modes_in_a_step.get(module, module.training) == module.training:
             self.advance(self._for_a_call)
 
+    def _after_gradient(self, _: Tensor) -> None:
+        self.advance(self._for_a_gradient)
+
     def advance(self, passes: float) -> None:
         self._passes += passes
         expected = self._expected if self._are_shares_equal else min(1.0, self._expected)
@@ -71,8 +72,3 @@ class LateSending:
             self._expected = self._passes
         self._passes = 0.0
         self._modes_in_a_step = dict(self._latest_modes)
-
-
-def _after_backward(sending: "ref[LateSending]", passes: float, _: Tensor) -> None:
-    if (alive := sending()) is not None:
-        alive.advance(passes)

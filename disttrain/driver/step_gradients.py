@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.core.complex_pairs import as_reals, complex_if, gradient_as_reals
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import shard_of
 from disttrain.core.products import lengths
@@ -34,6 +35,9 @@ def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
 
 class StepGradients:
     """Lets a strategy reduce all gradients at once, not bucket by bucket. ``parameters`` are the trained ones, by their names."""
+
+    waits_for_the_step = True
+    """Whether only the step exchanges gradients, and backward never does."""
 
     def __init__(self, strategy: Strategy, parameters: Mapping[str, Tensor]) -> None:
         self._strategy, self._parameters = strategy, parameters
@@ -99,7 +103,7 @@ class StepGradients:
         parameter = self._parameters[name]
         if parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)
-        return parameter.grad
+        return gradient_as_reals(parameter)
 
     def _missing(self) -> list[str]:
         return [name for name, each in self._parameters.items() if each.grad is None]
@@ -115,13 +119,16 @@ class StepGradients:
 
     def _read(self, vector: Tensor) -> None:
         places = dict(self._strategy.layout.named(vector[0]))
-        gradients: dict[str, Any] = {name: grad for name in places if (grad := self._parameters[name].grad) is not None}
+        gradients = {
+            name: gradient_as_reals(self._parameters[name]) for name in places if self._parameters[name].grad is not None
+        }
         if gradients:
             torch._foreach_copy_([places[name] for name in gradients], list(gradients.values()))
 
     def _write(self, vector: Tensor) -> None:
         for name, mean in self._strategy.layout.named(vector[0]):
-            self._parameters[name].grad = mean.to(self._parameters[name])
+            parameter = self._parameters[name]
+            parameter.grad = complex_if(parameter, mean.to(as_reals(parameter)))
 
     def _drop_zeros(self) -> None:
         """Sets ``grad=None`` in unused parameters. Unlike in DDP, these are all whose mean gradient is zero."""

@@ -7,6 +7,7 @@
 - The optimizer's step post-hook calls the strategy's ``after_step``, which starts and lands rounds, and prepares the next step.
 """
 
+import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -25,6 +26,7 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, training_mode
 from disttrain.core.wrapping import replaced
 from disttrain.driver.balance.balancer import Balancer
+from disttrain.driver.common_steps import CommonSteps
 from disttrain.driver.ddp.hook import GradientHook
 from disttrain.driver.ddp.switches import DDPSwitches, shares_buffers
 from disttrain.driver.elastic.status import PiggybackedStatus
@@ -47,8 +49,8 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import OptimizerKind
-from disttrain.strategies.roles import ForwardOnly, delays_gradients, rounds_of
-from disttrain.worlds.drift import Drift, replicated_state
+from disttrain.strategies.roles import ForwardOnly, delays_gradients, late_gradients_of, rounds_of
+from disttrain.worlds.drift import STEPS_BETWEEN, Drift, replicated_state, samples_of
 from disttrain.worlds.elastic_world import hub_of
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.torch_world import TorchWorld
@@ -122,6 +124,7 @@ class Stepping:
         self._hook: GradientHook | None = None
         self._trials: TrialSteps | None = None
         self._late_sending: LateSending | None = None
+        self._common_steps: CommonSteps | None = None
         self._own_norm: Tensor | None = None  # of this worker's own gradients, where they are exchanged in the step
         self._weights = (
             None if vector is None else TrainedWeights(module, strategy, vector, ddp.parameters_to_ignore if ddp else ())
@@ -143,7 +146,10 @@ class Stepping:
             ddp.register_comm_hook(None, self._hook.reduce)
         are_averaged = self._hook is not None or delays_gradients(strategy)
         if vector is not None and are_averaged and strategy.replicated and strategy.world.size > 1:
-            self._drift = Drift(strategy.world, vector.parameters.values())
+            self._drift = Drift(strategy.world, vector.parameters)
+        self._next_search = 0
+        if vector is not None:
+            self._ends.enter_context(replaced(strategy.context, "before_undoing_drift", self._search_for_a_fault))
         self._switches = None if ddp is None else DDPSwitches(ddp, strategy, self._hook, self._buffers, self._ends)
         if self._switches is not None:
             self._switches.may_repeat_passes = is_our_ddp
@@ -228,7 +234,7 @@ class Stepping:
             followed.add(each)
             self._ends.callback(followed.discard, each)
         if isinstance(optimizer, SeveralOptimizers):
-            optimizer.register_hooks(self._ends)
+            optimizer.register_hooks(self._ends, self._exchanges_only_in_the_step)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
         self._follow_the_choice()
@@ -239,6 +245,14 @@ class Stepping:
             self._trials = self._new_trial_steps()
             if self.strategy.gradients is not None and self.strategy.gradients.runs_at_once:
                 self._late_sending = self._new_late_sending()
+        world = self.strategy.world
+        may_decide_alone = self._trials is not None and world.size > 1 and not self.strategy.context.knows_the_loop
+        if may_decide_alone and self._common_steps is None:
+            trained = [each for group in self.optimizer.param_groups for each in group["params"] if each.requires_grad]
+            self._common_steps = CommonSteps(world, self.module, trained, lambda: self.completes, self._ends)
+
+    def _exchanges_only_in_the_step(self) -> bool:
+        return self._gradients is not None and self._gradients.waits_for_the_step
 
     def _new_late_sending(self) -> LateSending:
         assert self._weights is not None
@@ -388,6 +402,8 @@ class Stepping:
             if self._gradients is not None:
                 is_finite = self._exchange_in_the_step(parameters, overflow)
                 parameters = self._with_gradients()
+            if self._trials is not None:
+                self._trials.check_writes()  # the host has just read the norm, so this waits for nothing more
             self._proceeds = self._open_step()
         if self._proceeds and self.gradient_norm < float("inf"):
             self._set_rates()
@@ -420,6 +436,8 @@ class Stepping:
     def _take_the_mean(self, has_gradients: bool) -> None:
         """Exchanges the gradients, and clips their mean."""
         assert self._gradients is not None
+        if self._common_steps is not None and (late := late_gradients_of(self.strategy)) is not None:
+            self._common_steps.before_step(self.counts.steps - 1, waits_for_its_mean=bool(late.waits_left))
         if isinstance(self.status, PiggybackedStatus):
             self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
         with self.live() if self.world.elastic else nullcontext():  # each elastic round compares some weights
@@ -527,6 +545,15 @@ class Stepping:
             with self.live():
                 self._drift.check(self.counts.steps, self.strategy.x, [*state, *shared], self.optimizer)
 
+    def _search_for_a_fault(self) -> None:
+        """Warns once if replicas differ by more than rounding. Unlike processors always differ, so it seldom looks again."""
+        if self._weights is None or self.counts.steps < self._next_search:
+            return
+        named = self._weights.vector.parameters
+        when = f"after {self.counts.steps} steps"
+        has_warned = Drift(self.strategy.world, named).warn_of_a_fault(when, named, samples_of(named), self.optimizer)
+        self._next_search = sys.maxsize if has_warned else self.counts.steps + STEPS_BETWEEN
+
     def _is_in_join(self) -> bool:
         """Whether DDP's ``join()`` is in use, or has been. Workers then count different steps."""
         return self._ddp is not None and bool(self._ddp._join_config.enable)
@@ -576,8 +603,14 @@ class Stepping:
         if self._weights is None:
             if len(self.optimizer.param_groups) != self._num_first_groups:
                 raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
-        elif self._weights.widen_if_needed(step) and self._hook is not None:
-            self._hook.lay_out(self._weights.vector.parameters)
+        elif self._weights.widen_if_needed(step):
+            self._follow_the_vector(self._weights.vector)
+
+    def _follow_the_vector(self, vector: ParameterVector) -> None:
+        if self._hook is not None:
+            self._hook.lay_out(vector.parameters)
+        if self._drift is not None:
+            self._drift.follow(vector.parameters)
 
     def hold_gradients(self, hold: bool) -> None:
         """Disables or restores ``zero_grad()``.

@@ -60,7 +60,7 @@ class MatrixBlock:
 
 
 def state_dtype(parameter: Tensor) -> torch.dtype:
-    return torch.float64 if parameter.dtype == torch.float64 else torch.float32
+    return torch.promote_types(parameter.dtype, torch.float32)
 
 
 def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
@@ -80,6 +80,8 @@ def _check(name: str, parameter: Tensor, role: str) -> None:
         division_of(parameter)
     except ValueError as error:
         raise UserError(f"{name} {error}: use fully_shard without tensor parallelism, or set algorithm='adamw'") from None
+    if parameter.is_complex():
+        raise UserError(f"{name} is complex, and only real matrices are stepped: put it into a group with algorithm='adamw'")
     if parameter.ndim < 2:
         raise UserError(f"{shape}, which is no matrix: put it into a group with algorithm='adamw'")
     if parameter.ndim > 2 and role == "matrix":
@@ -180,13 +182,25 @@ class MatrixOptimizerConfig(OptimizerConfig):
         return {key: getattr(checked, name) for key, name in names.items()}
 
     def build(self, module: nn.Module) -> Optimizer:
-        groups = sorted(self.groups(module), key=lambda group: group["role"] not in self.matrix_roles)
-        if groups[0]["role"] not in self.matrix_roles:
+        groups = [part for group in self.groups(module) for part in self._complex_apart(group)]
+        groups.sort(key=lambda group: not self._has_matrices(group))
+        if not self._has_matrices(groups[0]):
             raise UserError(f"{type(module).__name__} has no weight matrix for {self.name}; use optimizer.name=adamw")
         optimizer: Any = self.optimizer(groups, **{name: value for name, value in self if name not in BUILD_ONLY_SETTINGS})
         # Whoever is given the optimizer alone can then follow this setting, or refuse it.
         optimizer.config = optimizer.config.model_copy(update={"sharding": self.sharding})
         return cast(Optimizer, optimizer)
+
+    def _has_matrices(self, group: Mapping[str, Any]) -> bool:
+        return group["role"] in self.matrix_roles and group.get("algorithm") != ADAMW
+
+    def _complex_apart(self, group: dict[str, Any]) -> list[dict[str, Any]]:
+        """Divides a group of matrices into the real ones, and the complex ones, which AdamW steps."""
+        if not self._has_matrices(group):
+            return [group]
+        real = group | {"params": [(name, each) for name, each in group["params"] if not each.is_complex()]}
+        others = group | {"params": [(name, each) for name, each in group["params"] if each.is_complex()], "algorithm": ADAMW}
+        return [each for each in (real, others) if each["params"]]
 
     def share(self, optimizer: Optimizer, world: World, replicated: bool) -> None:
         if self.sharding is None:

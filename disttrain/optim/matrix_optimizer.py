@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import ParamsT
 
 from disttrain.core.batching import in_batches
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import named, shard_of
@@ -176,8 +177,8 @@ class MatrixOptimizer(Optimizer):
 
     def _init_state(self, group: Group) -> None:
         """Gives a group's parameters zero state."""
-        if odd := [name for name, parameter in named(group) if not parameter.is_floating_point()]:
-            raise ValueError(f"{odd[0]} is not of a real floating-point dtype")
+        if odd := [name for name, parameter in named(group) if not is_averaged(parameter)]:
+            raise ValueError(f"{odd[0]} is not of a floating-point dtype")
         if group["algorithm"] == ADAMW:
             self.state.update({parameter: adamw_state(parameter) for parameter in group["params"]})
             return

@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain.core.complex_pairs import as_reals
+from disttrain.core.consensus import is_averaged
 from disttrain.core.parameters import shard_of
 from disttrain.optim.matrix_optimizer import MatrixOptimizer
 
@@ -18,7 +20,7 @@ MOST_ENTRIES = 2**24
 
 
 class TrialPlace(NamedTuple):
-    """The inputs and the output of one parameter's trial step. Each tensor has the shape of this process's part of it."""
+    """The inputs and the output of one parameter's trial step. Each tensor has this process's part of it, as reals."""
 
     before: Tensor
     """The weights before the optimizer's last step."""
@@ -44,7 +46,7 @@ def write_trial_steps(optimizer: Optimizer, places: Mapping[Tensor, TrialPlace])
                     place.step[rows] = _adams_step(group, state, rows, place.clipped_gradient(rows))
             else:
                 own_steps = list(_own_steps(optimizer, group, parameter, place))
-                torch.sub(shard_of(parameter), place.before, out=place.step)
+                torch.sub(as_reals(shard_of(parameter)), place.before, out=place.step)
                 for rows, step in own_steps:
                     place.step[rows] = step
             place.step.nan_to_num_(0.0, 0.0, 0.0)
@@ -66,12 +68,12 @@ def _own_steps(optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, p
 def _are_moments(state: Mapping[str, Any], parameter: Tensor) -> bool:
     """Whether the state is Adam's in plain tensors, and not quantized or projected."""
     moments = state["exp_avg"], state["exp_avg_sq"]
-    return all(type(shard_of(each)) is Tensor and each.is_floating_point() and each.shape == parameter.shape for each in moments)
+    return all(type(shard_of(each)) is Tensor and is_averaged(each) and each.shape == parameter.shape for each in moments)
 
 
 def _adams_step(group: Mapping[str, Any], state: Mapping[str, Any], rows: Any, gradient: Tensor) -> Tensor:
     beta1, beta2 = group["betas"][:2]
-    first, second = (shard_of(state[name])[rows] for name in ("exp_avg", "exp_avg_sq"))
+    first, second = (as_reals(shard_of(state[name]))[rows] for name in ("exp_avg", "exp_avg_sq"))
     steps = state.get("step", group.get("step", torch.inf))
     step = steps + 1 if getattr(steps, "is_cuda", False) else float(steps) + 1  # the host would wait to read it from a GPU
     gradient = (-gradient if group.get("maximize") else gradient).to(first.dtype)

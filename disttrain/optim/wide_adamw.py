@@ -29,11 +29,12 @@ def step_adamw(group: Mapping[str, Any], state: Mapping[Tensor, Mapping[str, Ten
     wide = [p.to(state_dtype(p)) for p in own]  # the parameter itself if it is wide enough
     adamw(
         wide,
-        [own_gradient(p).to(w.dtype) for p, w in zip(stepped, wide, strict=True)],
+        [own_gradient(p).to(w.dtype).resolve_conj() for p, w in zip(stepped, wide, strict=True)],
         [shard_of(state[p]["exp_avg"]) for p in stepped],
         [shard_of(state[p]["exp_avg_sq"]) for p in stepped],
         [],
         [state[p]["step"] for p in stepped],
+        has_complex=any(each.is_complex() for each in stepped),
         amsgrad=False,
         beta1=_beta1(group),
         beta2=group["betas"][1],

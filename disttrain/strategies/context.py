@@ -30,6 +30,8 @@ class RunContext:
     """The parameters that are no views of the vector, by name: sharded, in channels_last, or on another device, as on a Mac."""
     may_average_gradients = True
     """Whether the loop lets torch average gradients, for a strategy that has the choice."""
+    knows_the_loop = True
+    """Whether the loop is ours or a Trainer's, and so never decides by a gradient whether to make a step."""
     has_sparse_gradients = False
     """Whether some gradients are sparse, which only torch's own all-reduce averages."""
     may_be_late = False
@@ -41,6 +43,8 @@ class RunContext:
     """
     loss_scale: Callable[[], Tensor | float] | None = None
     """Returns the GradScaler's factor of this step's loss. A strategy that stores gradients must divide them by it."""
+    before_undoing_drift: Callable[[], None] = staticmethod(lambda: None)
+    """A strategy that makes replicas equal by itself calls this first, on all workers. The driver then looks for the cause."""
     paces_late_gradients = False
     """Whether the driver says when a delayed exchange begins. It may be set at any time before a step."""
 

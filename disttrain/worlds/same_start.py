@@ -17,6 +17,7 @@ from rich.filesize import decimal
 from torch import Tensor, nn
 
 from disttrain.core.batching import in_batches
+from disttrain.core.complex_pairs import as_reals
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
@@ -87,7 +88,7 @@ def make_equal(
     Returns the names of the tensors that differed.
     """
     receivers, widened, _ = _compare(tensors, world)
-    live, tensors = tensors, {name: tensors[name] for name in receivers} | widened
+    live, tensors = tensors, {name: as_reals(tensors[name]) for name in receivers} | widened
     transfer = _Transfer(world, sum(tensors[name].nbytes for name in receivers))
     if transfer.total_bytes >= QUIET_BYTES:
         transfer.announce(f"the workers' {what} differ", "merging")

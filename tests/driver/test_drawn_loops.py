@@ -1,17 +1,23 @@
-"""Loops drawn from what the pages allow: under ddp they end as under torch's DDP, and otherwise with one model and true bytes."""
+"""Loops drawn from what the pages allow: under ddp they end as under torch's DDP, and otherwise with one model and true bytes.
+
+Under a delay, a loop keeps its meaning, or is refused for a reason that it has given.
+"""
 
 from contextlib import nullcontext
 from typing import NamedTuple
 
+import pytest
 import torch
 import torch.distributed as dist
-from hypothesis import HealthCheck, example, given, settings, strategies as st
+from hypothesis import HealthCheck, Phase, example, given, settings, strategies as st
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler, swa_utils
 
 import disttrain
-from tests.driver.loops import all_equal, flat, results_of
+from disttrain.core.complex_pairs import as_reals
+from tests.driver.loops import all_equal, results_of
+from tests.kit import WorkerFailed
 from tests.sockets import bytes_sent, bytes_sent_at_the_end
 
 STEPS, WIDTH = 10, 128
@@ -22,7 +28,10 @@ STRATEGIES = {
     "thin_link": {"period": 4},
     "diloco": {"period": 4, "warmup_steps": 3},
     "dpsgd": {},
+    "quantized": {},
 }
+DELAYED = {"delay": 1, "delay_after": 3}
+SPIKE = 1e4
 HEADERS = 2000
 """Bytes in a step for gloo's own headers. One exchange of all gradients has more than 100,000."""
 
@@ -38,6 +47,15 @@ class Loop(NamedTuple):
     has_a_codebook: bool = False
     leaves_a_part_unused: bool = False
     sets_to_none: bool = True
+    is_permuted: bool = False
+    dtype: torch.dtype = torch.float32
+    """That of the mixing layer. The others have float32."""
+    writes_in_forward: str | None = None
+    alternates: bool = False
+    """Whether each of two optimizers has a backward pass of its own."""
+    spikes: tuple[int, ...] = ()
+    """The steps in which worker 1 has a spike, and which the loop skips by their norm."""
+    agrees_on_the_norm: bool = False
 
 
 loops = st.builds(
@@ -52,23 +70,41 @@ loops = st.builds(
     has_a_codebook=st.booleans(),
     leaves_a_part_unused=st.booleans(),
     sets_to_none=st.booleans(),
+    is_permuted=st.booleans(),
+    dtype=st.sampled_from([torch.float32, torch.float64, torch.bfloat16, torch.complex64]),
+    writes_in_forward=st.sampled_from([None, "always", "later"]),
+    alternates=st.booleans(),
+    spikes=st.sampled_from([(), (), (1,), (6, 7), (STEPS - 1,)]),
+    agrees_on_the_norm=st.booleans(),
 )
 EVERYTHING = Loop("switch", "norm", "state_dict", (0, 4, STEPS), "AveragedModel", "one cycle", True, True, True, False)
+UNUSUAL = Loop(is_permuted=True, dtype=torch.complex64, writes_in_forward="always", spikes=(6, 7), agrees_on_the_norm=True)
 
 
 class Model(nn.Module):
-    def __init__(self, seed, has_a_codebook):
+    def __init__(self, seed, loop):
         super().__init__()
         torch.manual_seed(seed)
         self.body, self.head, self.expert = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)
-        self.register_buffer("code", torch.zeros(WIDTH) if has_a_codebook else None)
+        self.mixing = nn.Parameter(torch.randn(4, 4, 2, 4, dtype=loop.dtype) / 4)
+        self.direction = nn.Parameter(torch.randn(WIDTH))
+        self.register_buffer("code", torch.zeros(WIDTH) if loop.has_a_codebook else None)
+        if loop.is_permuted:
+            self.mixing.data = self.mixing.data.to(memory_format=torch.channels_last)
+            self.head.weight.data = self.head.weight.data.T.contiguous().T
 
-    def forward(self, x, uses_the_expert):
+    def forward(self, x, uses_the_expert, normalises):
+        if normalises:
+            self.direction.data.div_(self.direction.data.norm())
         if self.code is not None:
             self.code.data.lerp_(x.mean(0), 0.5)
             x = x - self.code
-        x = self.body(x).tanh()
+        x = self.body(x + self.direction).tanh() * (1 + self.mixing.flatten()).abs().float()
         return self.head(x + self.expert(x) if uses_the_expert else x)
+
+
+def flat(module):
+    return torch.cat([as_reals(each.detach()).flatten().double() for each in module.parameters()])
 
 
 @torch.no_grad()
@@ -88,7 +124,8 @@ def write(module, how, other):
 def optimizers_of(module, loop):
     if not loop.has_two_optimizers:
         return [torch.optim.AdamW(module.parameters(), 1e-2)]
-    matrices, others = ([p for p in module.parameters() if p.ndim == ndim] for ndim in (2, 1))
+    matrices = [each for each in module.parameters() if each.ndim == 2]
+    others = [each for each in module.parameters() if each.ndim != 2]
     return [torch.optim.SGD(matrices, 0.1, momentum=0.9), torch.optim.AdamW(others, 1e-2)]
 
 
@@ -107,42 +144,71 @@ def backward(model, loop, step):
         x = torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(100 * step + 10 * number + dist.get_rank()))
         with model.no_sync() if loop.accumulates == "no_sync" and not is_last else nullcontext():
             is_used = not loop.leaves_a_part_unused or step % 4 < 1 + dist.get_rank()
-            ((model(x, is_used) - x).square().mean() / passes).backward()
-    if loop.clips:
-        (nn.utils.clip_grad_norm_ if loop.clips == "norm" else nn.utils.clip_grad_value_)(model.parameters(), 0.01)
+            normalises = loop.writes_in_forward == "always" or (loop.writes_in_forward == "later" and step == 5)
+            factor = SPIKE if step in loop.spikes and dist.get_rank() == 1 else 1
+            ((model(x, is_used, normalises) - x).square().mean() * factor / passes).backward()
+    norm = nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None]).float()
+    if loop.clips == "norm":
+        nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+    elif loop.clips:
+        nn.utils.clip_grad_value_([each for each in model.parameters() if not each.is_complex()], 0.01)
+    if loop.spikes and loop.agrees_on_the_norm:
+        dist.all_reduce(norm)
+    return float(norm)
 
 
-def trained(loop, strategy):
-    module, other = Model(0, loop.has_a_codebook), Model(1, loop.has_a_codebook)
+def make_a_step(model, optimizers, schedulers, loop, step):
+    is_spike = backward(model, loop, step) > SPIKE / 100
+    for optimizer in () if is_spike else optimizers:
+        if loop.alternates and optimizer is not optimizers[0]:
+            optimizer.zero_grad(loop.sets_to_none)
+            backward(model, loop._replace(spikes=()), step)
+        optimizer.step()
+    for scheduler in () if is_spike else schedulers:
+        scheduler.step()
+    if loop.spikes:
+        dist.all_reduce(torch.ones(1))  # as for a log
+    model.zero_grad(loop.sets_to_none)
+
+
+def trained(loop, strategy, is_delayed=False):
+    module, other = Model(0, loop), Model(1, loop)
     average = swa_utils.AveragedModel(module)
     model = DistributedDataParallel(module, find_unused_parameters=loop.leaves_a_part_unused)
     optimizers = optimizers_of(module, loop)
     schedulers = [scheduler_of(each, loop) for each in optimizers if loop.scheduler]
-    exchange = strategy and disttrain.attach(model, optimizers, strategy, steps=STEPS, **STRATEGIES.get(strategy, {}))
+    settings = DELAYED if is_delayed else STRATEGIES.get(strategy, {})
+    exchange = strategy and disttrain.attach(model, optimizers, strategy, steps=STEPS, **settings)
     dist.barrier()
     sent, told = bytes_sent(), exchange.traffic.wire_bytes if exchange else 0
+    after_steps = []
     for step in range(STEPS + 1):
         if loop.writes and (step in loop.when or loop.writes == "clamp"):
             write(module, loop.writes, other)
         if step == STEPS:
             break
-        backward(model, loop, step)
-        for each in (*optimizers, *schedulers):
-            each.step()
-        model.zero_grad(loop.sets_to_none)
+        make_a_step(model, optimizers, schedulers, loop, step)
         if loop.average == "AveragedModel":
             average.update_parameters(module)
         for name, weights in module.state_dict().items() if loop.average == "state_dict" else ():
             average.module.state_dict()[name].lerp_(weights, 0.1)
+        if step not in loop.spikes:
+            after_steps.append(flat(module))
     if exchange:
         exchange.finish()
         told = exchange.traffic.wire_bytes - told
     dist.barrier()
-    found = {"weights": flat(module), "average": flat(average), "other": flat(other), "code": module.code}
-    return found | {
+    return {
+        "weights": flat(module),
+        "after_steps": torch.stack(after_steps),
+        "average": flat(average),
+        "other": flat(other),
+        "code": module.code,
         "sent": bytes_sent_at_the_end() - sent,
         "told": told,
         "largest": float(module.head.weight.detach().abs().max()),
+        "length": float(module.direction.detach().norm()),
+        "keeps_its_format": module.mixing.stride() == other.mixing.stride(),
     }
 
 
@@ -151,12 +217,17 @@ def assert_true_bytes(worker):
 
 
 results = results_of(2)
+DRAWING = settings(max_examples=60, suppress_health_check=list(HealthCheck), phases=[Phase.explicit, Phase.generate])
+"""Shrinking would take many minutes, because each failure costs new processes."""
 
 
-@settings(max_examples=60, suppress_health_check=list(HealthCheck))
+@DRAWING
 @given(loop=loops, strategy=st.sampled_from(sorted(STRATEGIES)))
 @example(loop=EVERYTHING, strategy="thin_link")
 @example(loop=EVERYTHING._replace(accumulates="every pass", when=(0, 5), writes="state_dict's data"), strategy="dpsgd")
+@example(loop=UNUSUAL, strategy="quantized")
+@example(loop=UNUSUAL, strategy="co2")
+@example(loop=Loop(writes="state_dict", when=(4, 5, STEPS), dtype=torch.float64), strategy="diloco")
 def test_a_loop_ends_as_under_torchs_ddp_or_with_one_model_and_the_bytes_told_are_sent(results, loop, strategy):
     theirs, ours = results(trained, loop, None), results(trained, loop, "ddp")
     for worker in ours:
@@ -165,12 +236,53 @@ def test_a_loop_ends_as_under_torchs_ddp_or_with_one_model_and_the_bytes_told_ar
         assert not loop.has_a_codebook or torch.equal(worker["code"], theirs[0]["code"])
         assert_true_bytes(worker)
 
+    if strategy not in ("ddp_cast", "compressed", "quantized"):  # in rounds, a loop's own collectives need equal steps
+        loop = loop._replace(agrees_on_the_norm=True)
     workers = results(trained, loop, strategy)
     for name in ("weights", "average", "code"):
         assert workers[0][name] is None or all_equal(worker[name] for worker in workers), name
     for worker in workers:
         assert_true_bytes(worker)
+        assert worker["keeps_its_format"]
         if loop.writes == "clamp":
             assert worker["largest"] <= 0.08
         elif loop.writes and STEPS in loop.when:
             assert torch.equal(worker["weights"], worker["other"])
+
+
+def reasons_to_refuse(loop):
+    """Returns words of the messages that the loop has earned under a delay."""
+    reasons = {
+        "all workers must make the same steps": loop.spikes and not loop.agrees_on_the_norm,
+        "as in a GAN": loop.alternates and loop.has_two_optimizers,
+        "has written direction": loop.writes_in_forward == "later",
+    }
+    return [words for words, applies in reasons.items() if applies]
+
+
+def delayed(world, loop, strategy):
+    return trained(loop, strategy, is_delayed=True)
+
+
+@DRAWING
+@given(loop=loops)
+@example(loop=EVERYTHING)
+@example(loop=UNUSUAL)
+@example(loop=Loop(spikes=(1,)))
+@example(loop=Loop(spikes=(6, 7), sets_to_none=False))
+@example(loop=Loop(spikes=(STEPS - 1,)))
+@example(loop=Loop(has_two_optimizers=True, alternates=True))
+@example(loop=Loop(writes_in_forward="later"))
+def test_the_delay_keeps_a_loops_meaning_or_refuses_it(workers, loop):
+    if reasons := reasons_to_refuse(loop):
+        with pytest.raises(WorkerFailed, match="|".join(reasons)) as failure:
+            workers(2, delayed, loop, "ddp_cast", timeout=30)
+        assert "UserError" in str(failure.value)
+        return
+    first, second = workers(2, delayed, loop, "quantized", timeout=60)
+    assert torch.equal(first["after_steps"], second["after_steps"])
+    assert torch.equal(first["weights"], second["weights"])
+    assert first["keeps_its_format"]
+    assert_true_bytes(first)
+    if loop.writes_in_forward and not (loop.writes and loop.writes != "clamp" and STEPS in loop.when):
+        assert first["length"] == pytest.approx(1, abs=0.15)

@@ -217,7 +217,7 @@ def drifting(world, hosts):
 @pytest.mark.parametrize("hosts", ["aabb", "aba"])
 def test_after_a_drift_the_owners_of_all_hosts_have_one_state(workers, hosts):
     digests, words = zip(*workers(len(hosts), drifting, hosts), strict=True)
-    assert "the workers' models differ" in words[0]
+    assert "after 4 steps the workers'" in words[0]
     assert "has only a worker's own matrices: save it on every worker" in words[0]
     assert len(set(digests)) == 1
 
@@ -226,7 +226,8 @@ def test_after_a_drift_the_owners_of_all_hosts_have_one_state(workers, hosts):
 def test_the_setting_is_advised_against_drift_only_on_one_machine(monkeypatch, hosts, advises):
     words, world = said(), StackedWorld(2)
     world.hosts = Hosts.of(hosts, 0)
-    monkeypatch.setattr(drift.Drift, "_distance", lambda *_: 1.0)
+    monkeypatch.setattr(world, "_gather", lambda x: torch.stack([x, x + 1], dim=1))
+    monkeypatch.setattr(drift.Drift, "_fault_in", lambda *_: "")
     monkeypatch.setattr(drift, "make_equal", lambda *_, **__: [])
     drift.Drift(world).check(100, torch.zeros(1, 4), [])
     assert "the workers' models differ" in words()

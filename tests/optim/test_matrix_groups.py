@@ -312,7 +312,8 @@ def test_parameters_of_the_same_name_are_stepped_by_their_own_gradients():
         ({"params": [nn.Parameter(torch.ones(4, 4))], "rank": 2.5}, r"rank\n.*valid integer.*input_value=2\.5"),
         ({"params": [nn.Parameter(torch.ones(4))], "algorithm": "adamw", "lr": -1.0}, r"adamw_lr\n.*greater than 0"),
         ({"params": [nn.Parameter(torch.ones(4))], "algorithm": "adamw", "betas": (0.9, 1.0)}, r"adamw_betas\.1\n.*less than 1"),
-        ({"params": [nn.Parameter(torch.ones(4, dtype=torch.complex64))], "algorithm": "adamw"}, "floating-point"),
+        ({"params": [nn.Parameter(torch.ones(4, dtype=torch.int8), False)], "algorithm": "adamw"}, "floating-point"),
+        ({"params": [nn.Parameter(torch.ones(4, 4, dtype=torch.complex64))]}, "is complex"),
     ],
 )
 def test_a_group_that_cannot_be_stepped_is_refused_and_not_added(group, words):

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -10,11 +11,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.parameters import sha256_of
-from disttrain.optim import MuonConfig
+from disttrain.optim import AdamWConfig, MuonConfig
 from disttrain.worlds import StackedWorld, drift
 from disttrain.worlds.process.key_value_stores import serve_store
 from disttrain.worlds.process.rank_info import RankInfo
 from tests.cli.launch.launchers import Launched, write_config
+from tests.driver.loops import logged
 
 
 def small_model():
@@ -73,10 +75,13 @@ class Twins(StackedWorld):
 
     def __init__(self, other):
         super().__init__(2)
-        self.other = other
+        (self.other,) = drift.samples_of({"weights": other})
+
+    def exchange_metadata(self, own):
+        return [own, {"processor": "another"}]
 
     def _gather(self, x):
-        return torch.stack([x, self.other.to(x.dtype) if x.is_floating_point() else x + 1], dim=1)
+        return torch.stack([x, self.other[None].to(x.dtype) if x.is_floating_point() else x + 1], dim=1)
 
 
 @pytest.mark.parametrize("is_widened", [False, True])
@@ -91,6 +96,46 @@ def test_last_bits_are_tolerated_in_every_dtype_and_no_more(monkeypatch, dtype, 
         monkeypatch.setattr(drift, "make_equal", lambda *_, name=name, **__: made_equal.append(name))
         drift.Drift(Twins(other), [weights, torch.ones(3)]).check(100, x, [])
     assert made_equal == ["far"]
+
+
+def faulty(world, name, error, optimizer, are_alike, steps, strategy="ddp"):
+    """Worker 1 changes one parameter after each step. Returns what the workers have said, and their result."""
+    model = DistributedDataParallel(small_model())
+    optimizer = optimizer.build(model.module)
+    settings = {"link": "100gbit", "step_time": "1s"} if strategy == "auto" else {}
+    processor = "this one" if are_alike else str(world.rank)
+    with patch.multiple(drift, STEPS_BETWEEN=4, _processor_of=lambda _: processor), logged() as said:
+        exchange = disttrain.attach(model, optimizer, strategy, **settings)
+        for _ in range(steps):
+            step(model, optimizer)
+            model.module.get_parameter(name).data.mul_(1 + error * world.rank)
+        exchange.finish()
+    return [line for line in said if "differ" in line], sha256_of(model.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("name", "error", "optimizer", "are_alike", "steps", "words"),
+    [
+        ("2.bias", 1e-2, AdamWConfig(), False, 9, "after 4 steps the workers' 2.bias differs"),
+        ("0.weight", 1e-2, AdamWConfig(), False, 3, "at the end the workers' 0.weight differs"),
+        ("0.weight", 1e-2, MuonConfig(), True, 4, "after 4 steps the workers' 0.weight differs"),
+        ("0.weight", 1e-2, MuonConfig(), False, 4, "most in 0.weight, as happens on unlike processors"),
+        ("0.weight", 1e-5, AdamWConfig(), False, 4, "most in 0.weight, as happens on unlike processors"),
+        ("0.weight", 1e-5, AdamWConfig(), True, 4, "which is more than rounding"),
+    ],
+)
+def test_more_than_rounding_is_called_a_fault_of_the_parameter(workers, name, error, optimizer, are_alike, steps, words):
+    (said, result), (_, other) = workers(2, faulty, name, error, optimizer, are_alike, steps)
+    assert len(said) == 1
+    assert words in said[0]
+    assert result == other
+
+
+def test_auto_names_the_parameter_that_it_keeps_making_equal(workers):
+    (said, result), (_, other) = workers(2, faulty, "2.bias", 1e-2, AdamWConfig(), True, 40, "auto")
+    assert len(said) == 1
+    assert "the workers' 2.bias differs" in said[0]
+    assert result == other
 
 
 def with_dealt_out_matrices(world):
@@ -142,6 +187,7 @@ def test_soap_on_unlike_processors_ends_as_one_model(tmp_path):
     (code, _, error), (other_code, _, _) = (each.end(240) for each in both)
     assert code == other_code == 0, error
     assert "after 100 steps the workers' models differ by" in error
+    assert "unlike processors" in error
     saved = [torch.load(tmp_path / f"{rank}/checkpoints/step_00000100/shared.pt", weights_only=True) for rank in range(2)]
     assert sha256_of(saved[0]["model"]) == sha256_of(saved[1]["model"])
     assert json.loads((tmp_path / "0/summary.json").read_text())["workers"] == 2

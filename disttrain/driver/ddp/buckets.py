@@ -5,17 +5,26 @@ from collections.abc import Sequence
 import torch.distributed as dist
 from torch import Tensor
 
+from disttrain.core.complex_pairs import as_reals
 from disttrain.core.memory_formats import is_permuted
 
 
 def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
     """Returns views of the bucket's buffer in the shapes of its parameters. Each has a gradient, and takes its mean.
 
-    DDP stores a gradient with its parameter's strides, which ``GradBucket.gradients()`` ignores. So a view need not be
-    contiguous: ``reshape`` then gives a copy in logical order, and ``view`` fails.
+    DDP stores a gradient with its parameter's strides, and a complex one as pairs of reals. ``GradBucket.gradients()`` ignores
+    both. A view need not be contiguous: ``reshape`` then gives a copy in logical order, and ``view`` fails.
     """
-    pairs = zip(bucket.gradients(), bucket.parameters(), strict=True)
-    return [each.as_strided(each.shape, parameter.stride()) if is_permuted(parameter) else each for each, parameter in pairs]
+    parameters = [as_reals(each) for each in bucket.parameters()]
+    return [
+        place.as_strided(each.shape, each.stride()) if is_permuted(each) else place.view(each.shape)
+        for place, each in zip(places_in(bucket), parameters, strict=True)
+    ]
+
+
+def places_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
+    """Returns each parameter's part of the bucket's buffer, flat."""
+    return list(bucket.buffer().split([as_reals(each).numel() for each in bucket.parameters()]))
 
 
 class SavedBuckets:

@@ -18,7 +18,8 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in
+from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
 from disttrain.driver.gradient_jobs import GradientJobs, least_entries
 from disttrain.driver.model_state.weights import ExtraParameters
 from disttrain.strategies.base import Strategy
@@ -173,7 +174,7 @@ class GradientHook:
         numbers = [self._numbers.get(id(parameter), -1) for parameter in bucket.parameters()]
         if passes:
             self.saved_buckets.note(numbers, bucket.is_last())
-        divided = None if passes else self.saved_buckets.divide(numbers, [each.view(-1) for each in bucket.gradients()])
+        divided = None if passes else self.saved_buckets.divide(numbers, places_in(bucket))
         if divided is None:
             return world.start_mean_(buffer)
         for gradients in divided:
@@ -214,8 +215,10 @@ class GradientHook:
             return
         gradients = [torch.zeros_like(p) if gradient is None else gradient.to_dense() for p, gradient in chosen]
         factor = self._own_factor(self._world.device)
-        flat = torch.cat([gradient.reshape(-1) for gradient in gradients])
-        means = [each.view(p.shape) for each, (p, _) in zip(flat.split([p.numel() for p, _ in chosen]), chosen, strict=True)]
+        rows = [as_reals(gradient.resolve_conj()).reshape(-1) for gradient in gradients]
+        flat = torch.cat(rows)
+        places = flat.split([len(row) for row in rows])
+        means = [place.view(shape_as_reals(p)) for place, (p, _) in zip(places, chosen, strict=True)]
         if factor is not None:
             flat.div_(factor)
         self._weigh(flat)
@@ -229,7 +232,8 @@ class GradientHook:
             flat.mul_(factor)
         for (parameter, gradient), mean in zip(chosen, means, strict=True):
             if has_data and (gradient is not None or mean.any()):
-                parameter.grad = torch.empty_like(parameter).copy_(mean)
+                parameter.grad = torch.empty_like(parameter)
+                as_reals(parameter.grad).copy_(mean)
 
 
 def _pass_on(done: torch.futures.Future[Tensor], last_job: torch.futures.Future[Tensor]) -> None:

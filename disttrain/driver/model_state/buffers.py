@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import training_mode
 from disttrain.worlds.same_start import make_equal
@@ -110,7 +111,7 @@ def settle_buffers(
     everybody_is_here = len(world.ids) == world.size and not world.elastic
     for name, buffer in buffers.items():
         own = buffer.reshape(1, -1) if rows is None else rows[name].reshape(len(rows[name]), -1)
-        averaged = everybody_is_here and average and buffer.is_floating_point()  # a mean of counters or masks is meaningless
+        averaged = everybody_is_here and average and is_averaged(buffer)  # a mean of counters or masks is meaningless
         buffer.copy_((world.mean(own) if averaged else own)[0].view_as(buffer))
     if not everybody_is_here and (average or on_all):
         merge_buffers(module, buffers, world, average, is_trusted)

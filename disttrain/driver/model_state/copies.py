@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
+from disttrain.core.complex_pairs import as_reals
 from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, Unit, sha256_of
 from disttrain.driver.model_state.buffers import merge_buffers
@@ -98,8 +99,11 @@ class OptimizerCopies:
         for parameter, state in optimizer.state.items():
             unit = self._units.get(id(parameter))
             value = None if unit is None else state.get(key)
-            if unit is not None and isinstance(value, Tensor) and value.shape == unit.shape and value.is_floating_point():
-                yield unit, value.detach() if value.requires_grad else value
+            if unit is None or not isinstance(value, Tensor) or value.is_conj():
+                continue
+            value = as_reals(value.detach() if value.requires_grad else value)
+            if value.shape == unit.shape and value.is_floating_point():
+                yield unit, value
 
     def _are_near(self, optimizer: Optimizer, key: Any) -> bool:
         if any(part in str(key) for part in OF_GRADIENTS):

@@ -68,9 +68,7 @@ class LoadWatch:
         before, self._checksum_before = self._checksum_before, None
         if before is None or before == self._checksum():
             return False
-        for remainder in self._vector.remainders.values():
-            remainder.zero_()
-        self._vector.read()
+        self._vector.drop_remainders()
         self.loaded = True
         return True
 

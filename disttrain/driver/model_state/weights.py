@@ -18,6 +18,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from disttrain.core.admission import admit_parameters
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterVector, checksum
@@ -309,6 +311,7 @@ class TrainedWeights:
             self._take_result()
         named = self._named()
         new = {name: p for name, p in named.items() if is_trained(p) and not self._has(p)}
+        admit_parameters(self._module, new)
         if self._strategy.lockstep:
             make_equal({name: parameter.detach() for name, parameter in new.items()}, self._world, what="new parameters")
         self._lay_out(new.keys())
@@ -354,6 +357,8 @@ class TrainedWeights:
         self.vector.read()
         written = Written.IN_PLACE if self._constraints.written_since_the_step() else Written.NOTHING
         written = Written.LOADED if self._loads.loaded else written
+        if written is Written.IN_PLACE:
+            self.vector.drop_remainders()
         own = self.vector.x if written is Written.NOTHING else self.vector.x.clone()  # empty steps would move them
         catch_up()
         if (result := written_result(self._world, written, own)) is None:
@@ -378,7 +383,7 @@ class TrainedWeights:
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Gives the copies of the weights their mean over the workers of ``world``, or else the first worker's values."""
         merge_common({name: copy for name, (_, copy) in self._copies.found().items()}, world, "optimizers' weights", average)
-        frozen = {name: p for name, p in self._named().items() if p.is_floating_point() and not self._has(p)}
+        frozen = {name: p for name, p in self._named().items() if is_averaged(p) and not self._has(p)}
         make_equal(frozen, world, average, what="frozen parameters")
         if (model := differing_average(self._module, world)) is not None:
             merge_average(model, world, buffer_policy(self._strategy) == "average", average)
@@ -416,8 +421,10 @@ class TrainedWeights:
 
     def restore(self, saved: dict[str, Any]) -> None:
         self.vector.reclaim()
-        for live, values in zip(self.vector.rounded, saved.get("rounded", []), strict=True):
-            live.copy_(values)
+        rounded = saved.get("rounded", [])
+        if not any(each.is_complex() for each in rounded):  # in the complex vector of 0.3.0, all real parameters were "narrower"
+            for live, values in zip(self.vector.rounded, rounded, strict=True):
+                live.copy_(values)
         self.vector.read()
         self._is_at_the_start = False
         self._mark_baseline()

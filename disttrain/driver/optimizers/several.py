@@ -9,9 +9,16 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
+from disttrain.driver.gradient_hooks import after_each_gradient
 
 EACH_ONCE = "step each of the optimizers that attach() was given once in every step"
+PASS_BETWEEN_STEPS = (
+    "a backward pass has come after the step of {first}, and before that of {second}, as in a GAN. Here, all gradients are "
+    "exchanged in the first optimizer's step, so the later ones would stay each worker's own: make all passes before the first "
+    "step, set delay=0, or take a strategy with rounds, such as co2"
+)
 
 
 class SeveralOptimizers(Optimizer):
@@ -29,6 +36,8 @@ class SeveralOptimizers(Optimizer):
         self._optimizer_step_pre_hooks = OrderedDict()
         self._optimizer_step_post_hooks = OrderedDict()
         self._stepped: list[Optimizer] = []
+        self._with_late_gradients: set[int] = set()  # the parameters that backward has reached since the first member's step
+        self._exchanges_in_step: Callable[[], bool] = lambda: False
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
@@ -38,15 +47,31 @@ class SeveralOptimizers(Optimizer):
     def state(self) -> dict[Tensor, Any]:  # type: ignore[override]
         return {parameter: state for member in self.members for parameter, state in member.state.items()}
 
-    def register_hooks(self, undo: ExitStack) -> None:
+    def register_hooks(self, undo: ExitStack, exchanges_in_step: Callable[[], bool] = lambda: False) -> None:
+        """``exchanges_in_step`` returns whether the pre-hooks exchange the gradients, and backward does not."""
+        self._exchanges_in_step = exchanges_in_step
+        parameters = [each for group in self.param_groups for each in group["params"] if is_averaged(each)]
+        after_each_gradient(parameters, self._after_gradient, undo)
         for member in self.members:
             undo.callback(member.register_step_pre_hook(self._before_step).remove)
             undo.callback(member.register_step_post_hook(self._after_step).remove)
+
+    def _after_gradient(self, parameter: Tensor) -> None:
+        if self._stepped:
+            self._with_late_gradients.add(id(parameter))
+
+    def _refuse_late_gradients(self, member: Optimizer) -> None:
+        if not self._with_late_gradients or not self._exchanges_in_step():
+            return
+        if any(id(each) in self._with_late_gradients for group in member.param_groups for each in group["params"]):
+            first, second = (f"optimizer {self.members.index(each) + 1}" for each in (self._stepped[0], member))
+            raise UserError(PASS_BETWEEN_STEPS.format(first=first, second=second))
 
     def _before_step(self, member: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
         if member in self._stepped:
             waiting = next(each for each in self.members if each not in self._stepped)
             raise UserError(f"{type(member).__name__} steps again before {type(waiting).__name__} has stepped: {EACH_ONCE}")
+        self._refuse_late_gradients(member)
         for hook in () if self._stepped else list(self._optimizer_step_pre_hooks.values()):
             args, kwargs = hook(member, args, kwargs) or (args, kwargs)
         return args, kwargs
@@ -55,6 +80,7 @@ class SeveralOptimizers(Optimizer):
         self._stepped.append(member)
         if len(self._stepped) == len(self.members):
             self._stepped.clear()
+            self._with_late_gradients.clear()
             for hook in list(self._optimizer_step_post_hooks.values()):
                 hook(member, args, kwargs)
 

@@ -2,6 +2,10 @@
 
 The weights have the trial step only from a step's first forward pass with gradients until ``optimizer.step()``. So whatever runs
 between steps or under ``no_grad``, such as an evaluation or a checkpoint, sees the common model.
+
+The loop may write weights meanwhile, as layers do that normalise them in their forward pass. The delay's first steps show that,
+because they have no trial step yet. Such parameters keep their writes, and never get a trial step. A write that first comes later
+has gone into weights that differ between the workers, and is refused.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -13,19 +17,38 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
+from disttrain.core.batching import in_batches
+from disttrain.core.complex_pairs import as_reals
+from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import shard_of
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.optimizers.several import members_of
 from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.delayed import LEAST_ENTRIES, PORTIONS
 from disttrain.strategies.roles import LateGradients, delays_gradients, late_gradients_of
+from disttrain.worlds.same_start import logs_for_host
 
 Named = Mapping[str, Tensor]
 
+WRITTEN_FROM_THE_START = (
+    "the loop writes {names} between a step's first forward pass and optimizer.step(). To keep that, delay=1 makes no trial "
+    "steps there, and may learn less: write weights after optimizer.step(), or set delay=0"
+)
+WRITTEN_LATE = (
+    "the loop has written {name} between a step's first forward pass and optimizer.step(). With the delay, the weights then have "
+    "each worker's own trial step, so the workers could not agree on the result: write weights after optimizer.step(), or take "
+    "a strategy without the delay, such as quantized"
+)
+
 
 class TrialSteps:
-    """Hooks into ``module`` until ``undo`` is closed. ``parameters`` returns the trained ones. The loop's thread calls all."""
+    """Hooks into ``module`` until ``undo`` is closed. ``parameters`` returns the trained ones. The loop's thread calls all.
+
+    Attributes:
+        written: the names of the parameters that the loop writes in a step's passes.
+    """
 
     def __init__(self, module: nn.Module, strategy: Strategy, parameters: Callable[[], Named], undo: ExitStack) -> None:
         self._module, self._strategy, self._parameters, self._undo = module, strategy, parameters, undo
@@ -34,11 +57,15 @@ class TrialSteps:
         self._holds_gradients = False  # whether the trial step's memory may: see ``LateGradients``
         self._misses = 0  # steps whose passes had no trial step, although the children are watched
         self.watches_children = False
+        self.written: set[str] = set()
+        self._marks: dict[str, tuple[int, int]] = {}
+        self._changes: tuple[list[str], Tensor] | None = None  # until check_writes() reads them
+        self._are_steps_zero = False
         self._watch_passes_of([module])
         take_back = UncopiedHook(lambda *_: self.take_back())  # a forward pass may have had no step
         undo.callback(module.register_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
         undo.callback(module.register_load_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
-        undo.callback(self.take_back)
+        undo.callback(self._restore)
 
     def _watch_passes_of(self, modules: Iterable[nn.Module]) -> None:
         hook = UncopiedHook(uncompiled(self._before_forward))
@@ -59,7 +86,7 @@ class TrialSteps:
 
     def _weights(self) -> dict[str, Tensor]:
         """Returns the weights that this process holds. Writing to them does not count as a script's write."""
-        return {name: shard_of(parameter).data for name, parameter in self._parameters().items()}
+        return {name: as_reals(shard_of(parameter).data) for name, parameter in self._parameters().items()}
 
     def _steps(self) -> Named:
         return dict(self._strategy.layout.named(self._late.trial[0]))
@@ -72,22 +99,77 @@ class TrialSteps:
             self._apply()
 
     def _apply(self) -> None:
-        weights, steps = self._weights(), self._steps()
+        steps = self._steps()
         if self._holds_gradients:  # the optimizer's step has failed
             torch._foreach_zero_(list(steps.values()))
-        self._common, self._is_applied = {name: each.clone() for name, each in weights.items()}, True
-        torch._foreach_add_(list(weights.values()), [steps[name].to(each.device) for name, each in weights.items()])
+        weights = {name: each for name, each in self._weights().items() if name not in self.written}
+        self._common = {name: each.clone() for name, each in weights.items()}
+        self._is_applied = True
+        self._are_steps_zero = bool(self._late.waits_left)
+        if self._are_steps_zero:
+            self._marks = self._marks_of_writes()
+        elif weights:
+            torch._foreach_add_(list(weights.values()), [steps[name].to(each.device) for name, each in weights.items()])
 
     def take_back(self) -> None:
-        """Gives the module the common weights again."""
+        """Gives the module the common weights again. Raises a UserError if that loses a write."""
         if self._is_applied:
-            weights, self._is_applied = self._weights(), False
+            self._restore()
+            self.check_writes()
+
+    def _restore(self) -> None:
+        """Gives the module the common weights again, and does not wait for a GPU."""
+        if not self._is_applied:
+            return
+        self._is_applied = False
+        if not self._common:
+            return
+        weights = self._weights()
+        self._changes = list(self._common), self._changes_since_the_trial_step(weights)
+        if not self._are_steps_zero:
             torch._foreach_copy_([weights[name] for name in self._common], list(self._common.values()))
+
+    # --- writes --------------------------------------------------------------------------------------------------------------
+
+    def _marks_of_writes(self) -> dict[str, tuple[int, int]]:
+        """Returns each parameter's address and version. They show a write that has not changed anything yet, such as a clamp."""
+        return {name: (shard_of(each).data_ptr(), each._version) for name, each in self._parameters().items()}
+
+    def _changes_since_the_trial_step(self, weights: Named) -> Tensor:
+        """Returns for each parameter with a trial step the sum of its absolute changes."""
+        steps, changes = self._steps(), []
+        portion = max(LEAST_ENTRIES, self._strategy.layout.numel // PORTIONS)
+        for names in in_batches(self._common, lambda name: weights[name].numel(), portion):
+            expected = torch._foreach_mul([self._common[name] for name in names], 1)  # copies, in few launches
+            if not self._are_steps_zero:
+                torch._foreach_add_(expected, [steps[name].to(weights[name].device) for name in names])
+            torch._foreach_sub_(expected, [weights[name] for name in names])
+            changes += torch._foreach_norm(expected, 1)
+            del expected  # before the next ones are made
+        return torch.stack(changes)
+
+    def check_writes(self) -> None:
+        """Notes the parameters that the last passes have written, or refuses them. It waits for a GPU."""
+        if self._changes is None:
+            return
+        names, changes = self._changes
+        self._changes = None
+        written = [name for name, change in zip(names, changes.tolist(), strict=True) if change > 0]  # false for NaN
+        if written and not self._are_steps_zero:
+            raise UserError(WRITTEN_LATE.format(name=written[0]))
+        marks = self._marks_of_writes() if self._are_steps_zero else {}
+        written += [name for name in names if name in marks and _is_written_in_place(self._marks[name], marks[name])]
+        if written and not self.written and logs_for_host(self._strategy.world):
+            others = len(set(written)) - 1
+            logger.warning(WRITTEN_FROM_THE_START.format(names=f"{written[0]} and {others} more" if others else written[0]))
+        self.written.update(written)
+
+    # --- the optimizer's step ------------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
         self._holds_gradients = True
         if self._is_applied:
-            self.take_back()
+            self._restore()
             return
         self._common = {name: each.clone() for name, each in self._weights().items()}
         if all(parameter.grad is None for parameter in self._parameters().values()):
@@ -109,10 +191,10 @@ class TrialSteps:
         stepped = {each for member in members_of(optimizer) for group in member.param_groups for each in group["params"]}
         gradients, steps, places, abroad = self._own_gradients(), self._steps(), {}, {}
         for name, parameter in self._parameters().items():
-            if parameter not in stepped:
+            if parameter not in stepped or name in self.written:
                 steps[name].zero_()
                 continue
-            before = common.get(name, shard_of(parameter))  # it may be trained only since this step
+            before = common.get(name, as_reals(shard_of(parameter)))  # it may be trained only since this step
             if steps[name].device != before.device:
                 abroad[name] = steps[name].to(before.device)
             places[parameter] = TrialPlace(before, gradients[name].to(before.device), factor, abroad.get(name, steps[name]))
@@ -120,3 +202,8 @@ class TrialSteps:
             write_trial_steps(member, places)
         for name, step in abroad.items():
             steps[name].copy_(step)
+
+
+def _is_written_in_place(before: tuple[int, int], now: tuple[int, int]) -> bool:
+    """cuDNN's ``flatten_parameters`` raises the version too, but only moves a parameter."""
+    return now[0] == before[0] and now[1] > before[1]

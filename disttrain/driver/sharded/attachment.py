@@ -34,6 +34,7 @@ from disttrain.strategies.anywhere import runs_anywhere, world_for
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.roles import DelegatesGradients, HasStatesByParameter, Shards, counted_steps, rounds_of
+from disttrain.worlds.drift import Drift, samples_of
 from disttrain.worlds.messages import Floats, Message
 from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.same_start import make_equal
@@ -279,13 +280,16 @@ class ShardedSite(ShardedBase):
 
     @torch.no_grad()
     def undo_drift(self) -> None:
-        """Gives fixed replicas the first site's weights, if different processors have rounded differently. All must call it."""
+        """Gives fixed replicas the first site's weights, if they differ. All must call it."""
         if not self.strategy.replicated or self.world.elastic or self.world.size == 1:
             return
         if len({each["hash"] for each in self.world.exchange_metadata({"hash": self._hash()})}) > 1:
-            logger.warning("the sites' models differ, as happens on different processors: all get the first site's")
+            samples = []
             for name, whole in self._model.one_by_one(self._model.trained).items():
+                samples += samples_of({name: whole})
                 self._model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
+            if not Drift(self.world).warn_of_a_fault("at the end", self._model.trained, samples, self.optimizer):
+                logger.warning("the sites' models differ, as happens on different processors: all get the first site's")
 
     def _joined(self, units: list[Unit]) -> Tensor:
         """Returns the whole parameters of ``units``, concatenated: ``[1, entries]``."""

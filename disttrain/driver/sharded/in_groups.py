@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
+from disttrain.core.admission import admit
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import check_alike, checksum, gathered, lay_out, reshard, shard_of
@@ -174,6 +175,7 @@ def attach_sharded(
     The module may be on the CPU and too large for the GPU, to which it moves block by block, each sharded at once. The
     optimizer must be built after this call, because it replaces the module's parameters.
     """
+    admit(module, will_be_sharded=True)
     check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad])
     sync_initial_state(module, world)
     strategy.groups = HostWorld(world, rounds_of(strategy).group_size, has_shards=True)

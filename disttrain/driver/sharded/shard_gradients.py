@@ -14,7 +14,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from weakref import WeakMethod
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +25,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import sharded_parts
 from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.gradient_hooks import after_each_gradient
 from disttrain.driver.gradient_jobs import GradientJobs
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.step_gradients import OWN_GRADIENT, StepGradients
@@ -118,12 +118,8 @@ class BackwardGradients(ShardGradients):
             undo.callback(block.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
         for root in self._roots:
             undo.callback(root.register_forward_hook(UncopiedHook(uncompiled(self._after_forward))).remove)
-        after_reduction = WeakMethod(self._after_reduction)  # Python's collector cannot see a cycle through a tensor's hooks
-        for name, parameter in self._parameters.items():
-            is_trained = parameter.requires_grad  # a loop may have frozen it for a while, and torch would then refuse the hook
-            parameter.requires_grad_(True)
-            undo.callback(parameter.register_post_accumulate_grad_hook(partial(_call, after_reduction, name)).remove)
-            parameter.requires_grad_(is_trained)
+        self._names = {id(parameter): name for name, parameter in self._parameters.items()}
+        after_each_gradient(self._parameters.values(), self._after_reduction, undo)
 
     @property
     def are_means(self) -> bool:
@@ -158,8 +154,9 @@ class BackwardGradients(ShardGradients):
         queue(lambda: queue(self._end_backward))  # after all callbacks that the pass will queue
 
     @torch.no_grad()
-    def _after_reduction(self, name: str) -> None:
+    def _after_reduction(self, parameter: Tensor) -> None:
         """Sends the gradients that are complete now, in an order that is the same on all hosts."""
+        name = self._names[id(parameter)]
         self._has_unsent = True
         if not self._in_backward and not self._has_told:
             self._has_told = True
@@ -223,8 +220,3 @@ class BackwardGradients(ShardGradients):
             self._finish(self._new_sending())
         self._was_sent = False
         return self._norm_of_the_means()
-
-
-def _call(method: "WeakMethod[Any]", name: str, _: Tensor) -> None:
-    if (alive := method()) is not None:
-        alive(name)

@@ -365,8 +365,8 @@ class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
         self._update_choice(since=self.steps, report_from=self.steps + 1, workers=self._estimates.measures.workers)
         self._reporter.forget_exchange()
         chosen = self._decide(self._estimates.link)
-        if chosen is Gradients.LATE and not self._have_all_room_for_the_delay():
-            self.context.tell("note: auto would apply gradients a step later, but a GPU lacks the memory for that")
+        if chosen is Gradients.LATE and (obstacle := self._obstacle_to_the_delay()):
+            self.context.tell(f"note: auto would apply gradients a step later, but {obstacle}")
             self._may_delay = False
             self._allow_compression(self._may_compress)
             chosen = self._decide(self._estimates.link)
@@ -380,6 +380,12 @@ class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
                 self._begin_rounds(chosen)
         if (self.choice.mode, self._estimates.way) != (before, way):
             self._announce("has chosen" if before == ExchangeMode.UNDECIDED else "changes to")
+
+    def _obstacle_to_the_delay(self) -> str:
+        """Returns the same text on all workers; empty if the delay may be taken."""
+        if not self.context.knows_the_loop:
+            return "it does not know this loop. If yours decides nothing by its gradients, take quantized with bits=2 and delay=1"
+        return "" if self._have_all_room_for_the_delay() else "a GPU lacks the memory for that"
 
     def _have_all_room_for_the_delay(self) -> bool:
         is_short = self.world.site.any(not has_room_for_the_delay(self.x if self.shards is None else self.shards.x))
@@ -445,6 +451,7 @@ class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
             self._adapt_rounds(is_the_first_measurement=not was_link_known)
         elif self.averages_gradients:
             if latest.fingerprints > 1:
+                self.context.before_undoing_drift()
                 with self.part.live():
                     self._broadcast_weights()
             now = self._estimates.measures

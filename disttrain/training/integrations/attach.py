@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from disttrain.core.admission import admit
 from disttrain.core.component import Config
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
@@ -212,6 +213,7 @@ def begin(
     has_fsdp2 = bool(sharded_parts(module))
     if not has_fsdp2 and SHARDS & {type(each).__name__ for each in (*model.modules(), *model.parameters())}:
         raise UserError(SHARDED)
+    admit(module, getattr(model, "parameters_to_ignore", ()))
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     _refuse_a_second_strategy(module, optimizer)

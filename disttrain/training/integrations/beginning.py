@@ -52,6 +52,8 @@ class Request:
     batch_size: int | None = None
     loop_weighs_gradients: bool = False
     """Whether the loop itself scales its loss by its part of all workers' tokens."""
+    is_a_known_loop: bool = False
+    """Whether a Trainer's own code decides on the optimizer's steps."""
     hands_over_clipping: bool = False
     """Whether the loop leaves clipping to the driver where gradients are exchanged in the optimizer's step."""
     collects_optimizer_state: bool = False
@@ -99,6 +101,7 @@ def begin_among(
             raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
         strategy.context.total_steps = steps
         strategy.context.may_be_late = True
+        strategy.context.knows_the_loop = request.is_a_known_loop
         if part is None:
             assert isinstance(world, TorchWorld)
             attached = attach(model, strategy, world, seed, request.scaler, uneven=not world.elastic)

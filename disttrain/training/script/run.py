@@ -191,6 +191,7 @@ class Run(Session):
         if self.world.elastic or self.world.size > 1:
             refuse_other_function(self.world, tokenizer_metadata(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)
+        self.strategy.context.knows_the_loop = False
         prepared = super().prepare(module, optimizer, scaler)
         passes = self._summed_passes
         self.attached.passes, self.attached.completes = passes, passes == 1  # one pass needs no accumulate()

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
+from disttrain.core.errors import UserError
 from disttrain.driver.ddp.switches import shares_buffers
 from disttrain.driver.model_state.buffer_broadcast import BufferWatch, places_of_buffers
 from disttrain.driver.step_gradients import norm_of_the_mean
@@ -78,8 +79,16 @@ class Engine:
         self.replicas.x.add_(late.trial)
         try:
             yield
+            self._refuse_writes(common + late.trial)
         finally:
             self.replicas.x.copy_(common)
+
+    def _refuse_writes(self, expected: Tensor) -> None:
+        is_written = (self.replicas.x - expected).abs_() > 0  # false for NaN
+        if is_written.any():
+            name = next(unit.name for unit in self.replicas.layout.units if unit.flat(is_written).any())
+            raise UserError(f"the model writes {name} in its forward pass, which a simulation of the delay would undo: "
+                            "set strategy.delay=0, or train with real workers")  # fmt: skip
 
     @torch.no_grad()
     def step(self, gradients: Tensor, skipping: Collection[int] = ()) -> None:
@@ -181,7 +190,8 @@ class RowOptimizer:
         names = {id(p): name for name, p in replicas.template.named_parameters()}
         self.units = [by_name[names[id(p)]] for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
         self._peaks = [group["lr"] for group in optimizer.param_groups]
-        self._stacked: Optimizer | None = self._stack(optimizer) if _is_elementwise(optimizer) else None
+        is_stacked = _is_elementwise(optimizer) and not replicas.complex_names
+        self._stacked: Optimizer | None = self._stack(optimizer) if is_stacked else None
         self._single: list[Optimizer] = [] if self._stacked else self._build_single()
 
     @property

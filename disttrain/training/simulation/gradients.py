@@ -151,6 +151,8 @@ class WorkerGradients:
         if self.method == "loop":
             return reason
         obstacle = "the model draws random numbers, and every worker has its own generator" if draws else ""
+        if self._replicas.complex_names:
+            obstacle = f"{self._replicas.complex_names[0]} is complex"
         obstacle = obstacle or self._vmap_obstacle(inputs[:2], targets[:2])
         if obstacle and method is not None:
             raise UserError(f"gradients cannot be computed for several workers at once: {obstacle}; compute them one by one")

@@ -5,6 +5,9 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.admission import admit
+from disttrain.core.complex_pairs import complex_if
+from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import copy_sharing_base
 from disttrain.core.parameters import FlatParameters, Layout, training_mode
 from disttrain.tasks.data import Dataset
@@ -26,6 +29,11 @@ class Replicas:
     """
 
     def __init__(self, module: nn.Module, num_workers: int, alignment: int | None = None) -> None:
+        admit(module)
+        self.complex_names = [name for name, each in module.named_parameters() if each.requires_grad and each.is_complex()]
+        if self.complex_names and alignment == 1:  # torch views only pairs that begin at an even place
+            raise UserError(f"the trained parameter {self.complex_names[0]} is complex, which a config's federated run cannot "
+                            "train: store torch.view_as_real() of it, or call disttrain.federate()")  # fmt: skip
         self.template, self.num_workers = module, num_workers
         self._pristine = copy_sharing_base(module)  # after a forward pass, a module may hold tensors that cannot be copied
         self._modules: dict[int, nn.Module] = {}
@@ -53,8 +61,9 @@ class Replicas:
             parameter.data = shared.data
         parameters, buffers = dict(module.named_parameters()), dict(module.named_buffers())
         for unit in self.layout.units:
-            parameters[unit.name].data = unit.of(self.x[worker])
-            parameters[unit.name].grad = unit.of(self.g[worker])
+            parameter = parameters[unit.name]
+            parameter.data = complex_if(parameter, unit.of(self.x[worker]))
+            parameter.grad = complex_if(parameter, unit.of(self.g[worker]))
         for name, stacked in self.buffers.items():
             buffers[name].data = stacked[worker]
         return module

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from disttrain.core.admission import admit
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.balance.settings import BatchRules
@@ -49,7 +50,9 @@ def assemble(
             attached: Attachment = attach_sharded(module, strategy, world, training.seed, is_rounded)
             optimizer = config.optimizer.build(module)
         else:
-            module.to(world.device)
+            if not any(each.is_meta for each in module.parameters() if each.requires_grad):  # admit() names those
+                module.to(world.device)
+            admit(module)
             optimizer = optimizer or config.optimizer.build(module)
             attached = attach(module, strategy, world, training.seed, scaler, passes=passes)
             if inner == "zero1":

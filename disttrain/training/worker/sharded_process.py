@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from disttrain.core.admission import admit
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import is_sharded, sha256_of, sharded_parts
@@ -105,6 +106,7 @@ class ShardedProcess(WorkerProcess):
             raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
                             "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
         config.freeze(module)
+        admit(module, will_be_sharded=True)
         start_from_one_model(module, self._site)
         if not sharded_parts(module):
             with users_mistakes():
@@ -125,6 +127,7 @@ class ShardedProcess(WorkerProcess):
         precision: Precision,
     ) -> Attachment:
         assert isinstance(world, SiteWorld)
+        admit(module)
         model_bytes = sum(each.numel() * each.element_size() for each in module.parameters())
         if self._device.type == "cpu" and has_room_for_heaps(model_bytes, self._site.size):
             keep_freed_memory()

@@ -224,6 +224,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             seed=request.seed or args.seed,
             scaler=trainer.accelerator.scaler,
             batch_size=request.batch_size or processes * trainer._train_batch_size * args.gradient_accumulation_steps,
+            is_a_known_loop=True,
             hands_over_clipping=self._site is None,
             collects_optimizer_state=True,
             loop_weighs_gradients=request.strategy.build().replicated and _counts_all_tokens(trainer),

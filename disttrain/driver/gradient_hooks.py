@@ -1,0 +1,24 @@
+"""Calls a method whenever backward has added to a parameter's gradient."""
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from weakref import WeakMethod
+
+from torch import Tensor
+
+
+def after_each_gradient(parameters: Iterable[Tensor], method: Callable[[Tensor], None], undo: ExitStack) -> None:
+    """Calls the bound ``method`` with the parameter, until ``undo`` is closed."""
+    hook = partial(_call, WeakMethod(method))  # Python's collector cannot see a cycle through a tensor's hooks
+    for parameter in parameters:
+        is_trained = parameter.requires_grad  # a loop may have frozen it for a while, and torch would then refuse the hook
+        parameter.requires_grad_(True)
+        undo.callback(parameter.register_post_accumulate_grad_hook(hook).remove)  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(is_trained)
+
+
+def _call(method: "WeakMethod[Any]", parameter: Tensor) -> None:
+    if (alive := method()) is not None:
+        alive(parameter)
