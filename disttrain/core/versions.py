@@ -58,7 +58,7 @@ class Format:
 
 
 CHECKPOINT = Format("checkpoint", 15)
-CONFIG = Format("config", 11)
+CONFIG = Format("config", 12)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 8)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""

@@ -34,7 +34,7 @@ def migrate(kind: Format, version: int, stored: Stored, where: object, fresh: Fr
 
 def config_in_checkpoint(config: Stored, checkpoint_version: int, where: object) -> Stored:
     """Returns a checkpoint's config in today's layout. It has no stamp: its version follows from that of the checkpoint."""
-    version = max(2, checkpoint_version - (3 if checkpoint_version <= 14 else 4))
+    version = max(2, checkpoint_version - 3)
     return CONFIG.upgraded(config | {"format": version}, where)
 
 
@@ -160,6 +160,15 @@ def _checkpoint_with_the_papers_fedamd(parts: Stored, fresh: Fresh) -> Stored:
     )
 
 
+def _best_by_its_name(parts: Stored, fresh: Fresh) -> Stored:
+    """The best value was the highest if the metric's name had "accuracy" in it, and otherwise the lowest."""
+    shared = parts.get("shared", {})
+    if not shared.get("best"):
+        return parts
+    direction = "highest" if "accuracy" in (shared["config"]["checkpoint"]["best"] or "") else "lowest"
+    return parts | {"shared": shared | {"best": shared["best"] | {"direction": direction}}}
+
+
 def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:
     """Sites that have their keys keep them. One that is only invited gets today's."""
     revoked = {*map(str, members.get("revoked", ()))}
@@ -186,7 +195,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 11): (12, _unchanged),  # only its config is of an older format
     (CHECKPOINT, 12): (13, _checkpoint_with_the_papers_co2),
     (CHECKPOINT, 13): (14, _checkpoint_with_the_papers_fedamd),
-    (CHECKPOINT, 14): (15, _unchanged),  # its groups join no stacks, and its shard owners' pieces are cut when they are read
+    (CHECKPOINT, 14): (15, _best_by_its_name),  # its groups join no stacks, and its shard owners' pieces are cut when read
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -197,6 +206,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 8): (9, _unchanged),  # it lacks wandb's entity, name and tags, and its data.prompt is never a list
     (CONFIG, 9): (10, with_the_papers_co2),  # it also lacks settings whose defaults do what it did
     (CONFIG, 10): (11, with_the_papers_fedamd),
+    (CONFIG, 11): (12, _unchanged),  # it lacks checkpoint.best_is, strategy.optimizer_kind and an imported class's adamw_lr
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

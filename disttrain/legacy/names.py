@@ -327,6 +327,7 @@ NAMES = [
     ("optim.base", "optim.schedules", "Ratio Shape FALL ScheduleConfig schedules ConstantConfig CosineConfig WSDConfig"),
     ("training.checkpoint.saving", "training.checkpoint.resume", "FREE ESSENTIAL newest_agreed keeps_its_own refuse_other_run"),
     ("training.checkpoint.saving", "training.checkpoint.stopping", "STOP_SECONDS"),
+    ("training.checkpoint.state", "training.checkpoint.best", "Best"),
     ("tasks.models.transformer", "tasks.models.gpt", "GptConfig Attention FeedForward Gpt"),
     ("tasks.models.transformer", "tasks.models.plm", "NORM_EPSILON ROPE_BASE PlmConfig LatentAttention SquaredReLU Plm"),
     ("training.worker.accounts", "driver.status", "SECONDS_BETWEEN SECONDS_BETWEEN_LATE LossMean"),

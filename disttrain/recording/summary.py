@@ -159,7 +159,8 @@ def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:
     lines += site_lines(summary)
     if best := summary.get("best"):
         which = f"{best['value']:.4f} at step {best['step']}" if "step" in best else "was in no record, so there are none"
-        lines.append(f"best weights     {best['metric']} {which}")
+        direction = f", its {best['direction']}" if "direction" in best else ""
+        lines.append(f"best weights     {best['metric']} {which}{direction}")
     if seconds and summary["tokens"]:
         lines.append(f"speed            {summary['tokens'] / seconds:,.0f} {counted_things(unit)}/s")
     return lines + (_federated_lines(summary) if "bytes_up" in summary else _network_lines(summary))

@@ -8,7 +8,6 @@ worker's buffers and fresh generators of its own. A frozen base model is left ou
 
 import copy
 import json
-import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -369,18 +368,3 @@ def _as_saved(held: Any, saved: Any) -> Any:
     if isinstance(held, list | tuple) and isinstance(saved, list | tuple) and len(held) == len(saved):
         return type(held)(map(_as_saved, held, saved))
     return saved if isinstance(saved, str) else held  # torch treats a string as a list
-
-
-class Best:
-    """The best value so far of ``metric``, and its step. Lower is better, except for accuracies."""
-
-    def __init__(self, metric: str) -> None:
-        self.metric, self.found = metric, dict[str, Any]()
-
-    def beaten_by(self, value: Any, step: int) -> bool:
-        """Returns whether ``value`` is the best so far, and remembers it if so."""
-        sign = -1 if "accuracy" in self.metric else 1
-        better = isinstance(value, int | float) and sign * value < sign * self.found.get("value", sign * math.inf)
-        if better:
-            self.found = {"value": value, "step": step}
-        return better

@@ -136,8 +136,15 @@ class CheckpointConfig(Config):
     keep: int = Field(2, ge=2)
     """How many of the newest checkpoints to keep: if one is damaged, the one before is used."""
     best: Text | None = None
-    """Keep the weights with the lowest value of this metric, such as validation_loss, in best.safetensors. If its name has
-    "accuracy" in it, the highest value counts. null: keep the last ones only."""
+    """Keep the weights with the best value of this metric, such as validation_loss, in best.safetensors. null: keep the last ones
+    only."""
+    best_is: Literal["lowest", "highest"] | None = None
+    """Which value of that metric is the best. null: the lowest of losses, errors and perplexities, and the highest of scores such
+    as accuracy, F1, AUROC, Dice, BLEU, reward and margin. For any other name, the run says which it takes."""
+
+    def check_settings(self) -> None:
+        if self.best_is is not None and self.best is None:
+            raise ValueError("best_is is the direction of the metric that best names: set best too, or best_is=null")
 
 
 class WandbConfig(Config):

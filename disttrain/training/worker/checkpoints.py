@@ -203,7 +203,8 @@ class Checkpoints:
         account.clock.restore(own["clock"])
         account.interface.restore(own["interface"])
         attached.seconds = own["optimizer_seconds"]
-        self._results.best.found = shared["best"]
+        if note := self._results.best.restore(shared["best"], shared["config"].get("checkpoint", {}).get("best")):
+            self._results.say(f"note: {note}")
         same_batch = shared["config"]["training"]["batch_size"] == self._config.training.batch_size
         keeps_shares = same_batch and shared["workers"] == world.size
         self._pass_size.most = own.get("pass_size", 0) if keeps_shares else 0

@@ -7,7 +7,7 @@ from disttrain.recording.display import Display
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.shares import write_shares
-from disttrain.training.checkpoint.state import Best
+from disttrain.training.checkpoint.best import Best
 from disttrain.training.config import RunConfig, dump
 from disttrain.training.worker.accounts import Account
 from disttrain.worlds import World
@@ -27,7 +27,7 @@ class Results:
         self.settings = config.model_dump(mode="json")
         self.display = self._new_display()
         self.recorder: Recorder | None = None
-        self.best = Best(config.checkpoint.best or "")
+        self.best = Best(config.checkpoint.best or "", config.checkpoint.best_is)
         self.metrics: dict[str, float] = {}
         self.own: dict[str, str] = {}
         self.is_emulated = config.launch.emulated_step_time is not None

@@ -138,8 +138,8 @@ class Session:
             member.write_rounds_to(self.folder)
             if member.ticks is not None and member.log.run_state.spec.config:  # so stop_after is the same on all
                 member.ticks.planned_end = self.stopping.at
-        if self.strategy.warning:
-            self._results.warn(self.strategy.warning)
+        for warning in filter(None, [self.strategy.warning, self._results.best.warning]):
+            self._results.warn(warning)
         seed_worker(self._process.seed(config.training.seed), world.rank)
         return self.attached.model, self.attached.optimizer
 

@@ -294,7 +294,7 @@ def test_all_mistakes_come_in_one_report_in_the_order_of_the_lines(mistakes):
         ("lr=1", "lr: unknown key; did you mean optimizer.lr? allowed: checkpoint, data, federated, imports, launch, model, "
                  "objective, optimizer, partition, recording, run, schedule, strategy, training"),
         ("checkpoint.keep=1", "checkpoint.keep: must be at least 2 (got 1)"),
-        ("checkpoint.seed=1", "checkpoint.seed: unknown key; did you mean training.seed? allowed: best, every, keep"),
+        ("checkpoint.seed=1", "checkpoint.seed: unknown key; did you mean training.seed? allowed: best, best_is, every, keep"),
         ("recording.wandb=true", "recording.wandb: must be a section of keys and values (got true)"),
         ("recording.wandb.mode=online", "recording.wandb.project: required, but not given"),
         ("run.name=a/b", 'run.name: must be 1 to 100 letters, digits, dots, underscores and dashes, the first not a '
