@@ -13,7 +13,9 @@ from disttrain import __version__
 from disttrain.recording.run_folder import RunFolder, read_object, write_atomically
 from disttrain.tasks import huggingface_files
 from disttrain.tasks.models import HuggingFaceConfig
+from disttrain.tasks.objectives.preference import Preference
 from disttrain.training.config import RunConfig
+from disttrain.training.config.load import read_file
 
 CARD = "README.md"
 
@@ -41,7 +43,9 @@ def write_card(folder: Path, base: str | None, is_adapter: bool, facts: Mapping[
 
 def facts_of(config: RunConfig, run: RunFolder, has_the_last_weights: bool) -> dict[str, str]:
     """Returns the rows that describe a run. Its last figures are left out for other weights, such as the best ones."""
-    facts = {"objective": config.objective.name}
+    facts = {"objective": _objective(config)}
+    if (origin := config.training.initial_weights) is not None:
+        facts["began with"] = _earlier_training(Path(origin))
     if isinstance(config.model, HuggingFaceConfig) and (lora := config.model.lora) is not None:
         facts["trained weights"] = f"LoRA adapters of rank {lora.rank}" + "".join(f", {name}" for name in lora.whole)
     if (section := config.federated) is not None:
@@ -53,6 +57,24 @@ def facts_of(config: RunConfig, run: RunFolder, has_the_last_weights: bool) -> d
         facts["batch size"] = f"{config.training.batch_size:,}"
     summary = read_object(run.summary) if has_the_last_weights else {}
     return facts | _figures(summary, "steps" if section is None else "rounds")
+
+
+def _objective(config: RunConfig) -> str:
+    """Names the objective, and the loss of pairs with its numbers. Other settings may be paths."""
+    if not isinstance(objective := config.objective, Preference):
+        return objective.name
+    numbers = [f"{key} {value:g}" for key, value in objective.loss if type(value) in (int, float)]
+    return ", ".join([f"{objective.name} by {objective.loss.name}", *numbers])
+
+
+def _earlier_training(weights: Path) -> str:
+    """Describes the run that ``training.initial_weights`` names, as far as its folder is still there."""
+    run = RunFolder(weights.parent if weights.suffix == ".safetensors" else weights)
+    objective = read_file(run.config).get(("objective", "name"))
+    if not isinstance(objective, str):
+        return "the weights of an earlier training"
+    steps = _figures(read_object(run.summary), "steps").get("steps") if weights in (run.path, run.weights) else None
+    return f"the weights of a run with the objective {objective}" + (f", after {steps} steps" if steps else "")
 
 
 def _figures(summary: Mapping[str, Any], steps: str) -> dict[str, str]:

@@ -44,7 +44,12 @@ def speed_lines(summary: Mapping[str, Any]) -> list[str]:
         shares = _by_worker(summary.get("shares"))
         ranked = sorted(rows, key=lambda row: speeds.get(row.worker, {}).get("samples_per_second", shares.get(row.worker, 0)))
         rows = [ranked[-1], ranked[0]]
-    return [f"{label_in(summary, row.worker):<16} {', '.join(filter(None, row[1:]))}" for row in rows if len(rows) > 1]
+    return [_speed_line(label_in(summary, row.worker), row) for row in rows if len(rows) > 1]
+
+
+def _speed_line(label: str, row: WorkerRow) -> str:
+    speed = row.speed and f"{row.speed} without waiting"
+    return f"{label:<16} {', '.join(filter(None, [speed, row.share]))}"
 
 
 def _by_worker(table: Any) -> dict[str, Any]:

@@ -212,6 +212,20 @@ def test_the_card_says_that_only_adapters_were_trained(tmp_path):
     assert facts["trained weights"] == "LoRA adapters of rank 4, norm"
 
 
+def test_the_card_names_the_loss_of_pairs_and_the_stage_before(tmp_path):
+    first = RunFolder(tmp_path / "sft")
+    first.path.mkdir()
+    first.config.write_text("objective: {name: next_token}")
+    first.summary.write_text('{"steps": 1200}')
+    (tmp_path / "run.yaml").write_text("objective: {name: preference, loss: {name: dpo, beta: 0.2}}")
+    config = load_config(tmp_path / "run.yaml", [f"training.initial_weights={first.path}"]).config
+    facts = facts_of(config, RunFolder(tmp_path), has_the_last_weights=False)
+    assert facts["objective"] == "preference by dpo, beta 0.2"
+    assert facts["began with"] == "the weights of a run with the objective next_token, after 1,200 steps"
+    first.config.unlink()
+    assert facts_of(config, RunFolder(tmp_path), has_the_last_weights=False)["began with"] == "the weights of an earlier training"
+
+
 @pytest.mark.parametrize(("base", "named"), [("a/b", "a/b"), ("/home/me/model", None), ("local", None)])
 def test_the_card_names_its_base_only_if_hugging_face_has_it(tmp_path, monkeypatch, base, named):
     from huggingface_hub import ModelCard

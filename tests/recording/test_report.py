@@ -15,10 +15,11 @@ from matplotlib.figure import Figure
 
 from disttrain.cli import main
 from disttrain.core.errors import UserError
+from disttrain.recording.display import readable_bytes
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.report import draw_pictures, figures, read_run, read_runs, reading, render, report_on
 from disttrain.recording.report.figures import SENT, STEPS, axes_of, split_of
-from disttrain.recording.report.page import differences, summary_table
+from disttrain.recording.report.page import differences, site_table, summary_table
 from disttrain.recording.run_folder import RunFolder
 from disttrain.training.config import RunConfig
 
@@ -349,3 +350,18 @@ def test_the_legend_of_a_steps_time_is_whole(tmp_path, drawn):
 def test_a_strategys_metric_has_a_caption(tmp_path):
     written = [{"step": step, "anchor_norm": step} for step in (1, 2)]
     assert "Anchor norm<small>The length of the weights" in render([read_run(make_run(tmp_path / "run", written))])
+
+
+def test_the_bytes_of_a_run_have_ddps_beside_them():
+    (figure,) = figures.bytes_figure([reading.RunRecord("ours", [], {"wire_bytes": 2e6, "ddp_wire_bytes": 64e6})])
+    assert "torch DDP" in figure.svg
+    assert readable_bytes(64e6) in figure.svg
+
+
+def test_the_table_of_sites_has_their_scores():
+    sites = {"0": {"loss": 0.5, "accuracy": 0.9}, "1": {"loss": 0.25, "metrics": {"accuracy": 0.75, "f1": 0.5}}}
+    assert site_table(reading.RunRecord("study", [], {"site_validation": sites})) == [
+        ("Site", "Validation loss", "Accuracy", "F1"),
+        ("worker 0", "0.5000", "90.0%", "–"),
+        ("worker 1", "0.2500", "75.0%", "0.5"),
+    ]

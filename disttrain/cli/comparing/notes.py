@@ -23,6 +23,7 @@ def notes_on(results: ComparisonResults, conditions: Conditions) -> list[Note]:
     return [
         *_failures(results),
         *_harm(results, rows),
+        *_unsearched_rates(results, conditions),
         *_noise(results, rows),
         *_details(results, rows),
         *_inequalities(results, rows),
@@ -60,6 +61,15 @@ def _harm(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Not
     others = [row for row in rows if row is not ddp and row.optimizer == ddp.optimizer]
     if wasteful := [row for row in others if (row.sent_bytes or 0) >= SAME_BYTES * (ddp.sent_bytes or 0) > 0]:
         yield "bytes", f"{listed(wasteful)} {'send' if len(wasteful) > 1 else 'sends'} about as much as ddp, or more"
+
+
+def _unsearched_rates(results: ComparisonResults, conditions: Conditions) -> Iterator[Note]:
+    """Yields a note for each row that has lost the config's rate together with its optimizer, and has searched no other."""
+    own = conditions.own.optimizer
+    for row in () if conditions.searches else results.rows:
+        if row.rate is not None and row.optimizer != own.name:
+            rate = f"{listed([row])} has {row.optimizer} at {row.rate:.3g}, and not the config's {own.name} at {own.lr:.3g}"
+            yield "rate", f"{rate}. Its loss may be due to that rate: let compare search for one, without --keep-rate"
 
 
 def _noise(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Note]:

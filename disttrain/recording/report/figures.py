@@ -47,6 +47,7 @@ CAPTIONS = {
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#B8860B", "#56B4E9", "#000000", "#8C564B")
 """The palette of Okabe and Ito, which colour-blind readers can tell apart. The yellow is darkened for white paper."""
+GREY = "#8a8f98"
 DASHES = ("-", "--", ":", "-.")
 """Line styles. With more runs than colours, the colours repeat with dashes."""
 WIDE_RATIO = 20.0
@@ -245,15 +246,22 @@ def bytes_figure(runs: Sequence[RunRecord]) -> list[Figure]:
     if all(each is None for each in sent):
         return []
 
+    names = [run.name for run in runs]
+    colours = [COLOURS[row % len(COLOURS)] for row in range(len(runs))]
+    if len(of_ddp := {run.number("ddp_wire_bytes") for run in runs} - {None, 0}) == 1:  # otherwise the table has each run's share
+        sent.append(of_ddp.pop())
+        names.append("torch DDP")
+        colours.append(GREY)
+
     def draw(axes: Any) -> None:
         widths = [(each or 0) / 1e6 for each in sent]
-        bars = axes.barh(range(len(runs)), widths, color=[COLOURS[row % len(COLOURS)] for row in range(len(runs))], height=0.6)
+        bars = axes.barh(range(len(sent)), widths, color=colours, height=0.6)
         axes.bar_label(bars, ["unknown" if each is None else readable_bytes(each) for each in sent], padding=5)
-        _name_rows(axes, runs)
+        _name_rows(axes, names)
         axes.set_xlim(0, max(*widths, 1e-6) * 1.28)
         axes.set_xlabel("sent per worker (MB)")
 
-    return [Figure("Bytes sent", to_svg(draw, _height(runs)))]
+    return [Figure("Bytes sent", to_svg(draw, _height(len(sent))))]
 
 
 def split_of(run: RunRecord) -> dict[str, float] | None:
@@ -288,27 +296,26 @@ def split_figure(runs: Sequence[RunRecord]) -> list[Figure]:
             widths = [0.0 if split is None else split.get(part, 0.0) * 1e3 for split in splits]
             axes.barh(range(len(runs)), widths, left=left, color=colour, label=part, height=0.6)
             left = [a + b for a, b in zip(left, widths, strict=True)]
-        _name_rows(axes, runs)
+        _name_rows(axes, [run.name for run in runs])
         axes.set_xlabel("time per step (ms)")
         axes.figure.legend(**LEGEND_ABOVE)  # the axes may be narrower than the legend
 
     note = "While a worker waits, it computes nothing. Validation and checkpoints are not counted."
     if missing := [run.name for run, split in zip(runs, splits, strict=True) if split is None]:
         note += f" Not known of {', '.join(missing)}."
-    width, height = _height(runs)
+    width, height = _height(len(runs))
     return [Figure("A step’s time", to_svg(draw, (width, height + LEGEND_INCHES)), note)]
 
 
-def _name_rows(axes: Any, runs: Sequence[RunRecord]) -> None:
-    names = [run.name if len(run.name) <= 18 else f"{run.name[:8]}…{run.name[-9:]}" for run in runs]
-    axes.set_yticks(range(len(runs)), names)
+def _name_rows(axes: Any, names: Sequence[str]) -> None:
+    axes.set_yticks(range(len(names)), [name if len(name) <= 18 else f"{name[:8]}…{name[-9:]}" for name in names])
     axes.invert_yaxis()
     axes.grid(False, axis="y")
     axes.tick_params(axis="y", length=0)
 
 
-def _height(runs: Sequence[RunRecord]) -> tuple[float, float]:
-    return INCHES[0], max(1.6, 0.8 + 0.42 * len(runs)) if len(runs) < 7 else 0.8 + 0.3 * len(runs)
+def _height(rows: int) -> tuple[float, float]:
+    return INCHES[0], max(1.6, 0.8 + 0.42 * rows) if rows < 7 else 0.8 + 0.3 * rows
 
 
 def to_svg(draw: Callable[[Any], None], inches: tuple[float, float] | None = None) -> str:

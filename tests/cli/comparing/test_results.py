@@ -89,3 +89,13 @@ def test_a_winning_auto_is_told_that_its_higher_rate_is_for_rounds(rate, period,
     found = results(auto=(1.9, 11, 1))
     found["ddp"].rate, found["auto"].rate, found["auto"].metrics = 0.004, rate, {"period": period, "delay": delay}
     assert ("lower its rate" in dict(notes_on(found, CONDITIONS))["choice"]) == is_warned
+
+
+@pytest.mark.parametrize("searches", [False, True])
+def test_a_row_that_has_lost_the_configs_rate_says_so_unless_it_has_searched_one(searches):
+    found = results(cosmos=(2.5, 11, 1))
+    for row in found.rows:
+        row.optimizer = "cosmos" if row.name == "cosmos" else "adamw"
+        row.rate = 0.002
+    notes = dict(notes_on(found, Conditions(RunConfig(), 2, Link(1e6), None, "cpu", 100, searches, 1)))
+    assert ("cosmos has cosmos at 0.002, and not the config's adamw at 0.001" in notes.get("rate", "")) != searches
