@@ -26,7 +26,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -142,6 +142,7 @@ class FakeCuda(TorchDispatchMode):
     """
 
     uuid = "fake"
+    is_integrated = 0  # torch gives 1 for a GPU that shares the CPU's memory
 
     def __init__(
         self,
@@ -167,6 +168,7 @@ class FakeCuda(TorchDispatchMode):
         name = NAMES.get(self.capability, "a GPU")
         self._patches.enter_context(patch("torch.cuda.get_device_name", lambda device=None: name))
         self._patches.enter_context(patch("torch.cuda.mem_get_info", lambda device=None: (self.free_bytes, self.free_bytes)))
+        self._patches.enter_context(patch("torch.cuda.get_device_properties", self.properties))
         for where in ("torch.utils._foreach_utils", "torch.optim.optimizer"):  # else optimizers loop over our tensors
             self._patches.enter_context(patch(f"{where}._foreach_supported_types", [Tensor, torch.nn.Parameter, CudaTensor]))
         overwrites = torch.__future__.get_overwrite_module_params_on_conversion()
@@ -189,6 +191,11 @@ class FakeCuda(TorchDispatchMode):
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # otherwise the first operation imports torch.compile, for seconds
+
+    def properties(self, device: object = None) -> SimpleNamespace:
+        major, minor = self.capability
+        sizes = {"total_memory": self.free_bytes, "is_integrated": self.is_integrated}
+        return SimpleNamespace(name=torch.cuda.get_device_name(), major=major, minor=minor, uuid=self.uuid, **sizes)
 
     def forget(self) -> None:
         """Begins to count anew."""

@@ -7,7 +7,6 @@ with machine(FakeCuda(capability=(7, 5))) as gpu:
 import threading
 import time
 from contextlib import ExitStack, contextmanager
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
@@ -170,7 +169,7 @@ def machine(gpu):
         measuring.close()  # for it is slow
         return gpu.peak_bytes
 
-    major, minor = gpu.capability
+    major, _ = gpu.capability
     state = torch.zeros(16, dtype=torch.uint8)  # of a generator that nothing draws from
     cuda = STREAMS | {
         "is_available": lambda: True,
@@ -180,9 +179,6 @@ def machine(gpu):
         "synchronize": lambda device=None: None,
         "is_current_stream_capturing": lambda: False,
         "is_bf16_supported": lambda including_emulation=True: including_emulation or major >= 8,
-        "get_device_properties": lambda device=None: SimpleNamespace(
-            name=torch.cuda.get_device_name(), major=major, minor=minor, total_memory=gpu.free_bytes, uuid=gpu.uuid
-        ),
         "memory_allocated": lambda device=None: gpu.allocated_bytes if gpu.counts_memory else 0,
         "memory_reserved": lambda device=None: torch.cuda.memory_allocated(),
         "max_memory_allocated": peak,

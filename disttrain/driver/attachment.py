@@ -276,6 +276,7 @@ class Attachment(Stepping):
         return {
             **weights,
             **lineage,
+            **self.strategy.context.optimizer_kind.state(),
             **({"arrangement": self.strategy.arrangement} if isinstance(self.strategy, HasArrangement) else {}),
             **({"trials_in_children": True} if self._trials is not None and self._trials.watches_children else {}),
             **({"written_in_passes": sorted(self._trials.written)} if self._trials is not None and self._trials.written else {}),
@@ -287,6 +288,7 @@ class Attachment(Stepping):
 
     def rearrange(self, saved: dict[str, Any], num_workers: int | None = None) -> None:
         """Gives the strategy's state the shapes that it had with the ``saved`` :meth:`own_state`. All workers must call it."""
+        self.strategy.context.optimizer_kind.restore(saved)
         if isinstance(self.strategy, HasArrangement):
             self.strategy.rearrange(saved.get("arrangement", {}) | ({} if num_workers is None else {"workers": num_workers}))
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 
+from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.gradient_hooks import after_each_gradient
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import MayDelayGradients
 

@@ -39,7 +39,6 @@ from disttrain.driver.optimizers.accumulation import Accumulation
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, LearningRates
 from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
-from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
 from disttrain.driver.optimizers.trial_steps import TrialSteps
 from disttrain.driver.status import StatusExchange
@@ -47,8 +46,8 @@ from disttrain.driver.step_gradients import StepGradients
 from disttrain.federated.work import CLIPPING_EPSILON
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
+from disttrain.optim.several import SeveralOptimizers, members_of
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.optimizer_kind import OptimizerKind
 from disttrain.strategies.roles import ForwardOnly, delays_gradients, late_gradients_of, rounds_of
 from disttrain.worlds.drift import STEPS_BETWEEN, Drift, replicated_state, samples_of
 from disttrain.worlds.elastic_world import hub_of
@@ -212,7 +211,8 @@ class Stepping:
             if isinstance(member, MatrixOptimizer):
                 member.agree(self.strategy.world)
         self._rates = LearningRates(optimizer, multiplier)
-        self.strategy.context.soundness.optimizer = self.strategy.context.soundness.optimizer or OptimizerKind.of(optimizer)
+        if not (self.strategy.replicated and self.strategy.reduces_gradients):  # gradients are guarded alike for all kinds
+            self.strategy.context.note_optimizer(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
         self._optimizer_reset = OptimizerReset([*members, *wrappers])

@@ -169,6 +169,16 @@ def _best_by_its_name(parts: Stored, fresh: Fresh) -> Stored:
     return parts | {"shared": shared | {"best": shared["best"] | {"direction": direction}}}
 
 
+def _kind_by_keys(state: Stored, fresh: Fresh) -> Stored:
+    """The kind of an optimizer was guessed from the names of its settings. A run keeps it, and hands it to its newcomers."""
+    return state | {"driver": state.get("driver", {}) | {"kind_by_keys": True}}
+
+
+def _checkpoint_with_guesses(parts: Stored, fresh: Fresh) -> Stored:
+    own = {"own": _kind_by_keys(parts["own"], None)} if "own" in parts else {}
+    return _best_by_its_name(parts, None) | own
+
+
 def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:
     """Sites that have their keys keep them. One that is only invited gets today's."""
     revoked = {*map(str, members.get("revoked", ()))}
@@ -195,7 +205,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 11): (12, _unchanged),  # only its config is of an older format
     (CHECKPOINT, 12): (13, _checkpoint_with_the_papers_co2),
     (CHECKPOINT, 13): (14, _checkpoint_with_the_papers_fedamd),
-    (CHECKPOINT, 14): (15, _best_by_its_name),  # its groups join no stacks, and its shard owners' pieces are cut when read
+    (CHECKPOINT, 14): (15, _checkpoint_with_guesses),  # its groups join no stacks, and shard owners' pieces are cut when read
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -213,7 +223,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 4): (5, _auto_without_refining),
     (ATTACH_STATE, 5): (6, _unchanged),  # without a lineage, nothing says that it is ahead of a run
     (ATTACH_STATE, 6): (7, _unchanged),  # it has no arrangement, like a checkpoint of format 12
-    (ATTACH_STATE, 7): (8, _unchanged),  # the processes of a sharded host convert theirs together, by relayed_states.py
+    (ATTACH_STATE, 7): (8, _kind_by_keys),  # the processes of a sharded host convert theirs together, by relayed_states.py
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (FEDERATED_STATE, 2): (3, _unchanged),  # it lacks the sites' sizes, which its weighting does not need
     (FEDERATED_STATE, 3): (4, _unchanged),  # without the sites' reports on their data, an owner compares with their first sizes

@@ -61,6 +61,7 @@ MODULES: dict[str, str | None] = {
     "driver.copies": "driver.model_state.copies",
     "driver.ddp_hook": "driver.ddp.hook",
     "driver.ddp_join": "driver.ddp.join",
+    "driver.optimizers.several": "optim.several",
     "driver.forgetting": "driver.optimizers.resetting",
     "driver.fsdp": "driver.sharded.in_groups",
     "driver.loading": "driver.model_state.loading",

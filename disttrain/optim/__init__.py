@@ -1,7 +1,8 @@
 """Optimizers and learning-rate schedules. Muon, SOAP and COSMOS are torch optimizers that also work without the rest.
 
 Begin with ``base.py``, which sorts parameters into groups and has the base of all optimizers' configs. ``torch_optimizers.py``
-has the configs of AdamW, SGD and imported classes, and ``schedules.py`` the schedules.
+has the configs of AdamW, SGD and imported classes, and ``schedules.py`` the schedules. ``several.py`` makes several
+optimizers act as one, and ``probing.py`` steps a small copy of an imported one.
 
 ``muon.py``, ``soap.py`` and ``cosmos.py`` hold only their mathematics. Their common step loop is in ``matrix_optimizer.py``,
 which uses ``matrices.py`` to find the matrices, ``host_sharding.py`` to divide them among a host's workers,

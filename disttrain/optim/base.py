@@ -35,6 +35,7 @@ from torch.optim import Optimizer
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.errors import UserError, did_you_mean
 from disttrain.core.parameters import output_layer
+from disttrain.optim.several import members_of
 from disttrain.worlds.world import World
 
 Role = Literal["embedding", "head", "norm", "bias", "conv", "other", "matrix"]
@@ -42,6 +43,8 @@ ROLES: tuple[Role, ...] = get_args(Role)
 
 NO_DECAY_ROLES: frozenset[Role] = frozenset({"embedding", "norm", "bias"})
 """The roles without weight decay, as most language models are trained."""
+SCHEDULER_KEYS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"}
+"""The keys that torch's schedulers keep in a group. A scheduler with a later ``last_epoch`` expects the caller to set them."""
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, _NormBase)  # _NormBase: all batch and instance norms
 
@@ -89,13 +92,14 @@ def table(optimizer: Optimizer) -> list[GroupRow]:
     return [
         GroupRow(
             group=group.get("role", "all"),
-            optimizer="AdamW" if group.get("algorithm") == "adamw" else type(optimizer).__name__,
+            optimizer="AdamW" if group.get("algorithm") == "adamw" else type(member).__name__,
             tensors=len(group["params"]),
             parameters=sum(parameter.numel() for parameter in group["params"]),
             lr=float(group["lr"]),
             weight_decay=float(group.get("weight_decay", 0.0)),
         )
-        for group in optimizer.param_groups
+        for member in members_of(optimizer)
+        for group in member.param_groups
     ]
 
 

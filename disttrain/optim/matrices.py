@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import named, shard_of
 from disttrain.optim.base import OptimizerConfig, Role
-from disttrain.optim.torch_optimizers import Beta
+from disttrain.optim.torch_optimizers import ADAMW_LR, Beta
 from disttrain.worlds.shards import division_of, own_gradient
 from disttrain.worlds.world import World
 
@@ -83,7 +83,8 @@ def _check(name: str, parameter: Tensor, role: str) -> None:
     if parameter.is_complex():
         raise UserError(f"{name} is complex, and only real matrices are stepped: put it into a group with algorithm='adamw'")
     if parameter.ndim < 2:
-        raise UserError(f"{shape}, which is no matrix: put it into a group with algorithm='adamw'")
+        raise UserError(f"{shape}, which is no matrix: give the optimizer disttrain.optim.build_param_groups(model) in place of "
+                        "model.parameters(), or put it into a group with algorithm='adamw'")  # fmt: skip
     if parameter.ndim > 2 and role == "matrix":
         raise UserError(f"{shape}: give its group role='conv' (with conv=True), role='other' (experts=True) or algorithm='adamw'")
     if not parameter.numel():
@@ -155,7 +156,7 @@ class MatrixOptimizerConfig(OptimizerConfig):
     sharding: WireDtype | None = None
     """Divide the matrices among the workers of each host. Each updates its own and sends the updates to the others of its host in
     this dtype. null: every worker updates all."""
-    adamw_lr: float = Field(2e-3, gt=0)
+    adamw_lr: float = Field(ADAMW_LR, gt=0)
     """The peak learning rate of all parameters that AdamW updates. The schedule multiplies it."""
     adamw_betas: tuple[Beta, Beta] = (0.9, 0.95)
     """Decay rates of AdamW's first and second moment."""

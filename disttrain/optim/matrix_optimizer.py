@@ -30,6 +30,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import named, shard_of
 from disttrain.core.wrapping import replaced
+from disttrain.optim.base import SCHEDULER_KEYS
 from disttrain.optim.host_sharding import Gathered, HostSharding, OwnDirections, would_pay
 from disttrain.optim.matrices import (
     ADAMW,
@@ -50,8 +51,6 @@ from disttrain.worlds.world import World
 
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
 """The keys of a parameter group that are not settings."""
-SCHEDULER_KEYS = {"initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr"}
-"""The keys that torch's schedulers keep in a group. A scheduler with a later ``last_epoch`` expects the caller to set them."""
 STACK_ENTRIES = 2**22
 """The maximum number of entries in a stack, unless one parameter has more. A stack needs some 30 bytes for each entry. A larger
 stack saves no time: a single matrix of this size already keeps a GPU busy."""

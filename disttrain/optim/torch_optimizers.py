@@ -1,18 +1,25 @@
 """The configs of torch's AdamW and SGD, and of any imported optimizer class. Embeddings, norms and biases do not decay."""
 
 import inspect
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
+import torch
 from pydantic import Field
 from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 
 from disttrain.core.component import Imported
-from disttrain.core.errors import did_you_mean
+from disttrain.core.errors import UserError, did_you_mean
 from disttrain.core.import_path import resolve
 from disttrain.optim.base import OptimizerConfig, fused_by_default, optimizers
+from disttrain.optim.probing import can_step
+from disttrain.optim.several import SeveralOptimizers
 
 Beta = Annotated[float, Field(ge=0, lt=1)]
+ADAMW_LR = 2e-3
+"""The default learning rate of the AdamW that steps what a matrix optimizer does not."""
+_TAKEN: dict[tuple[Any, ...], bool] = {}
+"""Whether an imported class takes parameters, by class, arguments, axes and device. A simulation builds one for each worker."""
 
 
 @optimizers.register
@@ -33,8 +40,12 @@ class AdamWConfig(OptimizerConfig):
     stacked."""
 
     def build(self, module: nn.Module) -> AdamW:
+        return self.over(self.groups(module), module)
+
+    def over(self, groups: list[dict[str, Any]], module: nn.Module) -> AdamW:
+        """Makes an AdamW over some of a module's ``groups``."""
         fused = fused_by_default(module.parameters()) if self.fused is None else self.fused
-        return AdamW(self.groups(module), self.lr, self.betas, self.eps, self.weight_decay, fused=fused)
+        return AdamW(groups, self.lr, self.betas, self.eps, self.weight_decay, fused=fused)
 
 
 @optimizers.register
@@ -61,13 +72,16 @@ class SGDConfig(OptimizerConfig):
 @optimizers.register
 class ImportedOptimizerConfig(Imported, OptimizerConfig):
     """The optimizer class at ``target``, called with the parameters, ``lr`` and ``arguments``. A weight_decay spares embeddings,
-    norms and biases.
+    norms and biases. A class that takes only matrices, such as torch.optim:Muon, gets those, and an AdamW gets the rest.
 
     Its ``step()`` must do without a closure, and its state must be tensors and plain values, for checkpoints.
     """
 
     name: Literal["import"] = "import"
     lr: float = Field(1e-3, gt=0)
+    adamw_lr: Annotated[float, Field(gt=0)] | None = None
+    """Give the class only the weight matrices, and all other parameters to an AdamW with this peak learning rate. null: only if
+    the class refuses some of the model's parameters, and then at 0.002."""
 
     def check_settings(self) -> None:
         found = resolve(self.target)
@@ -84,10 +98,37 @@ class ImportedOptimizerConfig(Imported, OptimizerConfig):
                 raise ValueError(f"{self.target} has no argument {argument!r}; {hint}it takes {', '.join(accepted)}")
 
     def build(self, module: nn.Module) -> Optimizer:
-        """Makes one torch group per role if the class takes weight_decay, otherwise one for all parameters."""
         groups = self.groups(module)
+        if not self.takes_only_matrices(module):
+            return self._over(groups)
+        matrices = [group for group in groups if group["role"] == "matrix"]
+        rest = [group for group in groups if group["role"] != "matrix"]
+        if not matrices:
+            raise UserError(f"{type(module).__name__} has no weight matrix for {self.target}; use optimizer.name=adamw")
+        own = self._over(matrices, role="matrix")
+        return SeveralOptimizers([own, AdamWConfig(lr=self.adamw_lr or ADAMW_LR).over(rest, module)]) if rest else own
+
+    def takes_only_matrices(self, module: nn.Module) -> bool:
+        """Whether an AdamW steps all parameters of ``module`` but its weight matrices."""
+        if self.adamw_lr is not None:
+            return True
+        trained = [each for each in module.parameters() if each.requires_grad]
+        axes = tuple(sorted({2, *(each.ndim for each in trained)}))
+        return len(axes) > 1 and not self._can_step(axes, trained[0].device) and self._can_step((2,), trained[0].device)
+
+    def _can_step(self, axes: tuple[int, ...], device: torch.device) -> bool:
+        def build(parameters: list[nn.Parameter]) -> Optimizer:
+            return self._over([{"params": [(f"weight{number}", each) for number, each in enumerate(parameters)]}])
+
+        key = (resolve(self.target), repr(self.arguments), axes, device)
+        if key not in _TAKEN:
+            _TAKEN[key] = can_step(build, axes, device)
+        return _TAKEN[key]
+
+    def _over(self, groups: list[dict[str, Any]], **label: str) -> Optimizer:
+        """Makes one torch group per role if the class takes weight_decay, otherwise one for all, with the keys of ``label``."""
         if "weight_decay" not in _parameters(self.target) | self.arguments:
-            groups = [{"params": [pair for group in groups for pair in group["params"]]}]
+            groups = [{"params": [pair for group in groups for pair in group["params"]]} | label]
         return resolve(self.target)(groups, lr=self.lr, **self.arguments)
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
-from pydantic import Field, model_validator
+from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression import EF14, EF21, CompactEF14, Compressor, EControl, Feedback, NoFeedback, PowerSGD, RowColumn
@@ -17,6 +17,7 @@ from disttrain.compression.compressed_mean import CompressedMean, CompressedMean
 from disttrain.compression.feedback_states import is_expendable
 from disttrain.compression.grouped_mean import GroupedMean, StepOptions, stacking_for, whole_states, without_index
 from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.core.parameters import Unit
 from disttrain.strategies.base import share_of_ddp, strategies
 from disttrain.strategies.every_step import InGroupsConfig
@@ -245,7 +246,7 @@ class Compressed(HasBlocks, HasStatesByParameter, InGroups):
 
 
 @strategies.register
-class CompressedConfig(CompressedMeanConfig, InGroupsConfig):
+class CompressedConfig(CompressedMeanConfig, InGroupsConfig, FollowingDefaults):
     """Gradients are compressed and averaged in every step, with error feedback."""
 
     name: Literal["compressed"] = "compressed"
@@ -257,16 +258,15 @@ class CompressedConfig(CompressedMeanConfig, InGroupsConfig):
     warmup_steps: int = Field(0, ge=0)
     """Steps at the start in which gradients are not compressed."""
 
-    @model_validator(mode="before")
     @classmethod
-    def _default_feedback(cls, given: Any) -> Any:
-        if not isinstance(given, dict) or "feedback" in given or cls.model_fields["feedback"].default != EF14():
-            return given
+    def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        if cls.model_fields["feedback"].default != EF14():
+            return {}
         compressor = given.get("compressor")
         settings = dict(compressor) if isinstance(compressor, Compressor | dict) else {}
         bits = settings.get("bits", RowColumn().bits)
         is_ours = settings.get("name") == "row_column" and type(bits) is int and bits in FADING
-        return given | {"feedback": FADING[bits]} if is_ours else given
+        return {"feedback": FADING[bits]} if is_ours else {}
 
     def needs(self) -> Iterator[Need]:
         yield from needs_of_compression(self, relays_parts=True)
@@ -288,13 +288,12 @@ class QuantizedConfig(CompressedConfig):
     """What happens to the part of a gradient that compression leaves out. The default is none for four bits, and otherwise
     ef14_compact, which keeps half a byte for each parameter."""
 
-    @model_validator(mode="before")
     @classmethod
-    def _follow_the_bits(cls, given: Any) -> Any:
-        bits = given.get("bits", 4) if isinstance(given, dict) else None
+    def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        bits = given.get("bits", 4)
         if type(bits) is not int or bits not in LEANEST:
-            return given
-        return {"compressor": RowColumn(bits=bits), "feedback": LEANEST[bits]} | given  # type: ignore[arg-type]
+            return {}
+        return {"compressor": RowColumn(bits=bits), "feedback": LEANEST[bits]}  # type: ignore[arg-type]
 
     def check_settings(self) -> None:
         super().check_settings()

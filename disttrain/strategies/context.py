@@ -5,8 +5,10 @@ from functools import cached_property
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain.core.log import logger
+from disttrain.strategies.optimizer_kind import KindInRun
 from disttrain.strategies.soundness import Soundness
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.world import World
@@ -19,6 +21,7 @@ class RunContext:
 
     Attributes:
         find_unused_parameters: whether a parameter may go without a gradient in a step.
+        optimizer_kind: finds the kind of this worker's optimizer.
         soundness: the driver counts steps on it, and learns from it whether a guard has left out this worker's update.
     """
 
@@ -53,6 +56,11 @@ class RunContext:
         """Logs a message for the user, such as a choice that is made during the run."""
         self.find_unused_parameters: bool = getattr(config, "find_unused_parameters", False)
         self.soundness = Soundness(has_limits=getattr(config, "guard", True))
+        self.optimizer_kind = KindInRun(getattr(config, "optimizer_kind", None))
+
+    def note_optimizer(self, optimizer: Optimizer) -> None:
+        """Lets the guards go by this worker's optimizer, unless they know that of the worker that has begun the run."""
+        self.soundness.optimizer = self.soundness.optimizer or self.optimizer_kind.find(optimizer)
 
     def begin(self, world: World) -> None:
         self._traffic, self.soundness.measure = world.traffic, world.part.measure

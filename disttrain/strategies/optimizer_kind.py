@@ -1,35 +1,146 @@
-"""Classifies optimizers by the kind of their steps. The default outer step and the guards' limits depend on that kind."""
+"""Classifies optimizers by the kind of their steps. The default outer step and the guards' limits depend on that kind.
 
-from enum import Enum, auto
-from typing import NamedTuple
+Our own optimizers and torch's SGD and Adam are known. Of any other class, a small copy is stepped (`optim/probing.py`).
+"""
 
-from torch.optim import Optimizer
+from collections.abc import Callable, Iterator
+from enum import Enum
+from functools import partial
+from typing import Literal, NamedTuple
 
-from disttrain.optim import MatrixOptimizer, Muon
+import torch
+from torch import Tensor
+from torch.optim import SGD, Adam, AdamW, Optimizer, SparseAdam
+
+from disttrain.optim import MatrixOptimizer, Muon, probing
+
+KindName = Literal["sgd", "adam", "muon"]
+GRADIENT_SIZE, GROWTH = 0.01, 16
+"""A copy is stepped with gradients of this size, and another with gradients so many times as large."""
+NOISE_SHARE = 0.2
+"""A copy's gradient is a matrix of signs with rank one, plus so much noise. Its entries' signs then have rank one too."""
+MOST_SHARE_IF_ISOTROPIC = 0.6
+"""The first singular direction has 96% of that gradient's square, and all of Adam's step. Of Muon's, it has less than 10%."""
 
 
 class Steps(Enum):
-    """The way in which an optimizer turns a gradient into a step."""
+    """The way in which an optimizer turns a gradient into a step. The values are those of the setting ``optimizer_kind``."""
 
-    PROPORTIONAL = auto()
+    PROPORTIONAL = "sgd"
     """Steps are proportional to the gradient, as in SGD. Their mean is DDP's step already, and a longer step could diverge."""
-    NORMALISED = auto()
+    NORMALISED = "adam"
     """Steps are normalised entry by entry, as in Adam."""
-    ISOTROPIC = auto()
+    ISOTROPIC = "muon"
     """Steps are normalised matrix by matrix, as in Muon, SOAP and COSMOS."""
 
     @classmethod
     def of(cls, optimizer: Optimizer) -> "Steps":
-        if isinstance(optimizer, MatrixOptimizer):
-            return cls.ISOTROPIC
-        is_adaptive = any("betas" in group or "eps" in group for group in optimizer.param_groups)
-        return cls.NORMALISED if is_adaptive else cls.PROPORTIONAL
+        return OptimizerKind.of(optimizer).steps
+
+
+KNOWN = {SGD: Steps.PROPORTIONAL, Adam: Steps.NORMALISED, AdamW: Steps.NORMALISED, SparseAdam: Steps.NORMALISED}
+"""A subclass of these is not known, because it may step in another way."""
 
 
 class OptimizerKind(NamedTuple):
+    """The kind of an optimizer. If its groups differ, the kind that comes last in :class:`Steps` counts."""
+
     steps: Steps
     is_muon: bool
+    steps_by_keys: Steps = Steps.PROPORTIONAL
+    """The kind that releases up to 0.3.0 guessed from the names of the settings. A run that they have begun keeps it."""
+    is_assumed: bool = False
+    """Whether no copy could be stepped, so that ``steps`` is only the likeliest kind."""
 
     @classmethod
-    def of(cls, optimizer: Optimizer) -> "OptimizerKind":
-        return cls(Steps.of(optimizer), isinstance(optimizer, Muon))
+    def of(cls, optimizer: Optimizer, given: KindName | None = None) -> "OptimizerKind":
+        """Finds the kind, unless the user has ``given`` it."""
+        is_muon = isinstance(optimizer, Muon)
+        if given is not None:
+            return cls(Steps(given), is_muon, Steps(given))
+        try:
+            return cls(_found(optimizer), is_muon, _by_keys(optimizer))
+        except Exception:  # a library's class may raise anything
+            likeliest = Steps.PROPORTIONAL if isinstance(optimizer, SGD) else Steps.NORMALISED
+            return cls(likeliest, is_muon, _by_keys(optimizer), is_assumed=True)
+
+
+def is_known(optimizer: Optimizer) -> bool:
+    """Whether the class alone decides the kind. Otherwise that rests on computed numbers, and workers must agree on it."""
+    return isinstance(optimizer, MatrixOptimizer) or type(optimizer) in KNOWN
+
+
+def _found(optimizer: Optimizer) -> Steps:
+    if is_known(optimizer):
+        return KNOWN.get(type(optimizer), Steps.ISOTROPIC)
+    inner = list(_inner_optimizers(optimizer))
+    kinds = map(_found, inner) if inner else _kinds_of_groups(optimizer)
+    return max(kinds, key=list(Steps).index)
+
+
+def _inner_optimizers(optimizer: Optimizer) -> Iterator[Optimizer]:
+    """Yields the optimizers that make the steps of a wrapper, such as ZeRO or Lookahead."""
+    for value in vars(optimizer).values():
+        yield from (each for each in (value if isinstance(value, list | tuple) else [value]) if isinstance(each, Optimizer))
+
+
+def _kinds_of_groups(optimizer: Optimizer) -> list[Steps]:
+    side = probing.SIDE
+    signs = probing.noise((side, 1), seed=1).sign() * probing.noise((1, side), seed=2).sign()
+    gradient = GRADIENT_SIZE * (signs + NOISE_SHARE * probing.noise((side, side), seed=3))
+    groups = optimizer.param_groups
+    device = next((parameter.device for group in groups for parameter in group["params"]), gradient.device)
+    build = partial(probing.small_copy, optimizer)
+    steps = probing.last_steps(build, [gradient] * len(groups), device)
+    later = probing.last_steps(build, [GROWTH * gradient] * len(groups), device)
+    return [_kind_of_step(step, other) for step, other in zip(steps, later, strict=True)]
+
+
+def _kind_of_step(step: Tensor, with_larger_gradient: Tensor) -> Steps:
+    size = float(torch.linalg.matrix_norm(step))
+    if not 0 < size < torch.inf:
+        raise ValueError("the copy has made no sound step")
+    if float(torch.linalg.matrix_norm(with_larger_gradient)) > GROWTH**0.5 * size:
+        return Steps.PROPORTIONAL
+    share = (float(torch.linalg.matrix_norm(step, 2)) / size) ** 2
+    return Steps.ISOTROPIC if share < MOST_SHARE_IF_ISOTROPIC else Steps.NORMALISED
+
+
+def _by_keys(optimizer: Optimizer) -> Steps:
+    if isinstance(optimizer, MatrixOptimizer):
+        return Steps.ISOTROPIC
+    is_adaptive = any("betas" in group or "eps" in group for group in optimizer.param_groups)
+    return Steps.NORMALISED if is_adaptive else Steps.PROPORTIONAL
+
+
+class KindInRun:
+    """The kind of this worker's optimizer. It is found once, unless the config has ``given`` it.
+
+    Attributes:
+        own: None until :meth:`find` is called.
+        goes_by_keys: whether a release up to 0.3.0 has begun the run. Saved states and snapshots have this flag.
+        on_change: is called when a restored state has changed that flag.
+    """
+
+    def __init__(self, given: KindName | None) -> None:
+        self.given = given
+        self.own: OptimizerKind | None = None
+        self.goes_by_keys = False
+        self.on_change: Callable[[], None] = lambda: None
+
+    def find(self, optimizer: Optimizer) -> OptimizerKind:
+        self.own = self.own or OptimizerKind.of(optimizer, self.given)
+        return self.own
+
+    def steps_of(self, kind: OptimizerKind) -> Steps:
+        """Returns the steps that count in this run, for the ``kind`` of any of its workers."""
+        return kind.steps_by_keys if self.goes_by_keys else kind.steps
+
+    def state(self) -> dict[str, bool]:
+        return {"kind_by_keys": True} if self.goes_by_keys else {}
+
+    def restore(self, saved: dict[str, object]) -> None:
+        """Restores :meth:`state` from a dictionary that may have other entries too."""
+        if self.goes_by_keys != bool(saved.get("kind_by_keys")):
+            self.goes_by_keys = not self.goes_by_keys
+            self.on_change()

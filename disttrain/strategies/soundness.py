@@ -93,4 +93,5 @@ class Soundness:
 
     @property
     def _leeway(self) -> float:
-        return LEEWAY_OF_SGD if self.optimizer is None or self.optimizer.steps is Steps.PROPORTIONAL else 1.0
+        may_be_sgd = self.optimizer is None or self.optimizer.is_assumed or self.optimizer.steps is Steps.PROPORTIONAL
+        return LEEWAY_OF_SGD if may_be_sgd else 1.0

@@ -3,7 +3,9 @@
 import pytest
 import torch
 
+from disttrain.core.errors import UserError
 from disttrain.optim import ImportedOptimizerConfig, table
+from disttrain.optim.several import SeveralOptimizers
 from tests.optim.small_modules import same_parameters, split, tiny, train, twins
 
 
@@ -78,3 +80,29 @@ def test_a_config_file_says_where_the_class_is():
 def test_mistakes_are_refused_with_the_reason(settings, reason):
     with pytest.raises(ValueError, match=reason):
         ImportedOptimizerConfig(**settings)
+
+
+def test_a_class_for_matrices_gets_them_and_an_adamw_gets_the_rest():
+    ours, theirs = twins()
+    optimizer = ImportedOptimizerConfig(target="torch.optim:Muon", lr=0.02).build(ours)
+    matrices, _ = split(theirs, "matrix")
+    decaying, _ = split(theirs, "conv", "head", "other")
+    spared, _ = split(theirs, "embedding", "norm", "bias")
+    rest = torch.optim.AdamW([{"params": decaying}, {"params": spared, "weight_decay": 0.0}], 2e-3, (0.9, 0.95), weight_decay=0.1)
+    by_hand = SeveralOptimizers([torch.optim.Muon(matrices, lr=0.02), rest])
+    assert same_parameters(train(ours, optimizer), train(theirs, by_hand))
+    assert {(row.group == "matrix", row.optimizer, row.lr) for row in table(optimizer)} == {
+        (True, "Muon", 0.02),
+        (False, "AdamW", 0.002),
+    }
+
+
+def test_a_rate_for_adamw_gives_any_class_only_the_matrices():
+    first, *rest = table(ImportedOptimizerConfig(target=f"{__name__}:Sign", adamw_lr=0.3).build(tiny()))
+    assert (first.group, first.optimizer) == ("matrix", "Sign")
+    assert {(row.optimizer, row.lr) for row in rest} == {("AdamW", 0.3)}
+
+
+def test_a_class_for_matrices_is_refused_for_a_model_without_any():
+    with pytest.raises(UserError, match=r"no weight matrix for torch\.optim:Muon; use optimizer\.name=adamw"):
+        ImportedOptimizerConfig(target="torch.optim:Muon").build(torch.nn.LayerNorm(4))

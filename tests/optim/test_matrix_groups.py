@@ -229,7 +229,7 @@ def test_saved_parts_of_fused_matrices_continue_bit_for_bit(make, dtype):
 @each_optimizer
 @pytest.mark.parametrize(
     ("shape", "message"),
-    [((7,), "no matrix.*adamw"), ((2, 3, 4), "role='conv'"), ((), "no matrix")],
+    [((7,), r"no matrix.*build_param_groups\(model\).*adamw"), ((2, 3, 4), "role='conv'"), ((), "no matrix")],
     ids=["vector", "3-D", "scalar"],
 )
 def test_what_is_no_matrix_is_refused_with_what_to_do(make, shape, message):

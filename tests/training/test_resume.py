@@ -21,6 +21,7 @@ OPTIMIZERS = {
     "soap": ("optimizer.name=soap",),
     "cosmos": ("optimizer.name=cosmos", "optimizer.lr=2e-2", "optimizer.rank=8"),
     "cosmos, dealt out": ("optimizer.name=cosmos", "optimizer.lr=2e-2", "optimizer.rank=8", "optimizer.sharding=bfloat16"),
+    "torchs_muon": ("optimizer.name=import", "optimizer.target=torch.optim:Muon", "optimizer.lr=1e-2"),
     "adagrad": ("optimizer.name=import", "optimizer.target=torch.optim:Adagrad", "optimizer.lr=1e-2"),
 }
 QUICK = [("adamw", "bf16"), ("cosmos, dealt out", "fp32")]

@@ -8,7 +8,7 @@ from cyclopts import Parameter
 from disttrain.cli.commands.options import Config, Output, Overrides
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
-from disttrain.core.log import write_line
+from disttrain.core.log import logger, write_line
 from disttrain.worlds.process.shutdown import StopRequest
 
 
@@ -79,4 +79,7 @@ def show(path: Config, /, *overrides: Overrides) -> None:
     preload("disttrain.training.config")  # faster than the plain import, as it pauses the garbage collector
     from disttrain.training.config import load_config, show
 
-    write_line(show(load_config(path, overrides)).removesuffix("\n"))
+    loaded = load_config(path, overrides)
+    for notice in loaded.notices:
+        logger.info(f"note: {notice}")
+    write_line(show(loaded).removesuffix("\n"))

@@ -18,6 +18,7 @@ from disttrain.cli.comparing.runner import Runner
 from disttrain.cli.comparing.study import Conditions, Study
 from disttrain.cli.planning.command import link_of, option, positive_seconds, step_seconds_of
 from disttrain.core.errors import UserError
+from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger, write_line
 from disttrain.recording.display import Display, readable_seconds
 from disttrain.strategies.auto.announcements import budget_text
@@ -127,7 +128,7 @@ def _setting(study: Study, link_origin: str) -> dict[str, str]:
     measured, threads = ddp.measured, f"; threads: {ddp.measured.worker_threads}" * (conditions.device == "cpu")
     origin = "as given, for every optimizer" if conditions.step_seconds else f"measured on {conditions.device}{threads}"
     bits = budget_text(conditions.link.bits_per_second, ddp.step_seconds, sum(math.prod(shape) for _, shape in measured.shapes))
-    rates = "at the best rate of a short search" if conditions.searches else "at the config's rate"
+    rates = "at the best rate of a short search" if conditions.searches else "without a search for rates"
     seeds = f", on {conditions.seeds} seeds" * (conditions.seeds > 1)
     unsimulated = ", ".join(not_simulated(conditions.own))
     return {
@@ -142,6 +143,10 @@ def _setting(study: Study, link_origin: str) -> dict[str, str]:
 def _announce_work(study: Study, asked: Conditions, budget: float, at_once: int, machines: Cluster, folder: Path) -> None:
     for warning in dict.fromkeys(each for row in study.trainings.values() for each in row.measured.warnings):
         logger.warning(warning)
+    for name, row in study.trainings.items():
+        if row.row.settings:
+            for notice in notices_of(row.full_config.strategy, "strategy"):
+                logger.info(f"note: in the row {name}, {notice}")
     for name, failure in study.refused.items():
         logger.info(f"the row {name} is left out: {failure.reason}")
     chosen = study.conditions

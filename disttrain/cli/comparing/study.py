@@ -15,7 +15,7 @@ from disttrain.cli.comparing.jobs import Failure, Job, Measured, PredictionJob, 
 from disttrain.cli.comparing.rates import factors_to_try, with_rate_factor
 from disttrain.cli.comparing.rows import DDP, ComparedRow
 from disttrain.cli.comparing.runner import Runner
-from disttrain.cli.planning.choice import ForecastInputs, Worker, fitted
+from disttrain.cli.planning.choice import ForecastInputs, Worker, built_in_like, fitted
 from disttrain.cli.planning.prediction import Link
 from disttrain.core.errors import UserError
 from disttrain.strategies import AutoConfig, CO2Config
@@ -89,7 +89,7 @@ class RowTrainings:
         return ForecastInputs(
             measured.layout,
             (Worker(self.step_seconds, conditions.link),) * self.workers,
-            config.optimizer.name,
+            built_in_like(config.optimizer, config.strategy),
             config.training.steps,
             is_here=is_here,
             entry_bytes=measured.entry_bytes,

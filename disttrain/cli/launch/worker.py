@@ -61,12 +61,14 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         loaded = load_config(own_or_example(arguments[0]), arguments[1:])
         has_shards = loaded.config.has_shards
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
-        if info.rank == 0 and (info.local_rank == 0 or not info.processes):
-            loaded.print_notices()
-        if info.rank >= info.world_size:  # joined later, so no launcher has checked the files and logged the result
+        has_joined = info.rank >= info.world_size
+        if has_joined:  # so no launcher has checked the files and logged the result
             _show_messages(folder)
         check_files(loaded.config)
         _show_messages(folder)
+        is_first = info.rank == 0 and (info.local_rank == 0 or not info.processes)
+        if is_first or (has_joined and info.local_rank == 0):  # a host that joins has overrides of its own
+            loaded.print_notices()
 
         def train(session: Session) -> int:
             nonlocal folder

@@ -24,6 +24,8 @@ from disttrain.cli.planning.messages import (
 from disttrain.cli.planning.prediction import BACKWARD_SHARE, Link, Rehearsal, RunTimes, rehearse, stand_in
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout
+from disttrain.optim import OptimizerConfig
+from disttrain.optim.probing import SIDE
 from disttrain.strategies import AutoConfig, CO2Config, RareGossipConfig
 from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND, LinkLoad, RoundSettings, Timing, decide, shortest_rounds
 from disttrain.strategies.auto.gradients import CONFIGS, DELAY_BYTES, SHARES, WITH_FULL_ERRORS, Gradients
@@ -41,6 +43,7 @@ from disttrain.strategies.thin_link.strategy import ThinLinkConfig
 from disttrain.worlds.hosts import Hosts
 
 ALONE = "one machine alone"
+BUILT_IN = {Steps.PROPORTIONAL: "sgd", Steps.NORMALISED: "adamw", Steps.ISOTROPIC: "muon"}
 LAYERS: Mapping[str, StrategyConfig] = {
     "ef21": EF21Config(),
     "econtrol": EControlConfig(),
@@ -60,12 +63,27 @@ class Worker(NamedTuple):
     link: Link
 
 
+def built_in_like(optimizer: OptimizerConfig, strategy: StrategyConfig) -> str:
+    """Returns the name of the built-in optimizer by which a run is predicted: its own, or one of the same kind."""
+    if given := getattr(strategy, "optimizer_kind", None):
+        return BUILT_IN[Steps(given)]
+    if optimizer.name in ("sgd", "adamw", "muon", "cosmos", "soap"):
+        return optimizer.name
+    try:
+        with torch.random.fork_rng([]):
+            built = optimizer.model_copy(update={"roles": {}}).build(torch.nn.Linear(SIDE, SIDE))
+    except Exception:  # a user's optimizer may need the real model; a run then assumes the same if it finds no kind
+        return BUILT_IN[Steps.NORMALISED]
+    return BUILT_IN[Steps.of(built)]
+
+
 class ForecastInputs(NamedTuple):
     """The inputs of a forecast: the trained parameters, each worker's speed and link, the optimizer, and the run's steps."""
 
     layout: Layout
     workers: tuple[Worker, ...]
     optimizer: str = "muon"
+    """The name of a built-in optimizer: see :func:`built_in_like`."""
     steps: int | None = None
     is_here: bool = False
     """Whether the workers compute on CPUs like this machine's, so that compression takes as long as it does here."""
@@ -107,8 +125,7 @@ class ForecastInputs(NamedTuple):
 
     @property
     def has_adam(self) -> bool:
-        """Whether the optimizer is AdamW. An imported optimizer is assumed to be like it."""
-        return self.optimizer in ("adamw", "import")
+        return self.optimizer == "adamw"
 
     @property
     def kind_of_steps(self) -> Steps:

@@ -19,6 +19,7 @@ from disttrain.cli.planning.choice import (
     Forecast,
     ForecastInputs,
     Worker,
+    built_in_like,
     forecast,
     forecast_of_auto,
     forecast_to_take,
@@ -155,7 +156,7 @@ def situation_of(config: RunConfig, subject: PlannedModel, workers: tuple[Worker
     return ForecastInputs(
         subject.layout,
         workers,
-        config.optimizer.name,
+        built_in_like(config.optimizer, config.strategy),
         config.training.steps,
         subject.is_here,
         subject.entry_bytes,

@@ -28,8 +28,8 @@ from disttrain.driver.model_state.copies import OptimizerCopies, differing_avera
 from disttrain.driver.model_state.fused_strides import match_strides
 from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_places, written_result
 from disttrain.driver.model_state.state_dicts import keep_writes
-from disttrain.driver.optimizers.several import members_of
 from disttrain.driver.roll_call import RollCall
+from disttrain.optim.several import members_of
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import ForwardOnly, rounds_of, send_all_late_gradients
 from disttrain.worlds.same_start import logs_for_host, make_equal

@@ -1,6 +1,6 @@
 """Adapts a script's optimizers to a run with a strategy. `driver/stepping.py` uses these parts in the optimizer's step hooks.
 
 - In each step: `accumulation.py` (gradient accumulation), `loss_scaling.py` (GradScaler) and `learning_rates.py` (the schedule).
-- `several.py` makes several optimizers act as one, and `resetting.py` resets an optimizer's state.
+- `resetting.py` resets an optimizer's state.
 - `traffic.py` counts the bytes that an optimizer sends itself. `zero.py` is the optimizer of ``strategy.inner=zero1``.
 """

@@ -23,7 +23,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import shard_of
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.optimizers.several import members_of
+from disttrain.optim.several import members_of
 from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.delayed import LEAST_ENTRIES, PORTIONS

@@ -11,6 +11,7 @@ from disttrain.compression.grouped_mean import group_wire_bytes
 from disttrain.core.parameters import Layout
 from disttrain.strategies.compressed import CompressedConfig, QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig, GradientConfig
+from disttrain.worlds.process.memory import capacity_bytes
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -62,5 +63,4 @@ def has_room_for_the_delay(x: Tensor) -> bool:
     """Whether the device of the parameters ``x [L, d]`` has the delay's memory, beside the most that a step has needed so far."""
     if not x.is_cuda:
         return True
-    capacity = torch.cuda.mem_get_info(x.device)[0] + torch.cuda.memory_reserved(x.device)
-    return DELAY_BYTES * x.numel() <= capacity - torch.cuda.max_memory_allocated(x.device)
+    return DELAY_BYTES * x.numel() <= capacity_bytes(x.device) - torch.cuda.max_memory_allocated(x.device)

@@ -46,6 +46,7 @@ from disttrain.strategies.base import StrategyConfig, strategies
 from disttrain.strategies.local_updates.engine import Arrival
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.needs import Need
+from disttrain.strategies.optimizer_kind import KindName
 from disttrain.strategies.roles import (
     Cadence,
     DelegatesGradients,
@@ -123,7 +124,7 @@ class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
 
     def __init__(self, config: "AutoConfig") -> None:
         common = {key: value for key, value in config if key in StrategyConfig.model_fields and key != "name"}
-        common |= {"offload": config.offload, "waits": config.waits}
+        common |= {"offload": config.offload, "waits": config.waits, "optimizer_kind": config.optimizer_kind}
         super().__init__(ThinLinkConfig(period=SHORTEST_ROUND, fragments=FRAGMENTS, refines_steps=True, **common))
         self.given_step_seconds = config.step_time or 0.0
         self.settings, self.context.find_unused_parameters = config, config.find_unused_parameters
@@ -504,7 +505,8 @@ class Auto(DelegatesGradients, MayDelayGradients, ReducesInPlace, ThinLink):
         if self._is_alone:
             return "nothing, for there is one worker"
         again = ", and again if the link or the steps change" * self.settings.adapts
-        return "; ".join(filter(None, [f"chosen after {FIRST_STEPS} steps{again}", self._refining_note, self._offload_note]))
+        notes = [self._optimizer_note, self._refining_note, self._offload_note]
+        return "; ".join(filter(None, [f"chosen after {FIRST_STEPS} steps{again}", *notes]))
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -606,6 +608,7 @@ class AutoConfig(StrategyConfig):
 
     name: Literal["auto"] = "auto"
     runs: ClassVar = Auto
+    state_depends_on: ClassVar = ("optimizer_kind",)
     link: Annotated[BitRate, Field(ge=1_000)] | None = None
     """The bandwidth of the slowest worker's link, in its slower direction. Rounds still become longer if exchanges turn out to be
     slower. null: it is measured."""
@@ -624,6 +627,8 @@ class AutoConfig(StrategyConfig):
     more bytes for each parameter, and 12 with the delay. false: make rounds there."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps. It matters only while whole models average gradients."""
+    optimizer_kind: KindName | None = None
+    """The optimizer whose steps are most like yours, as under thin_link. null: it is found by stepping a small copy."""
     offload: bool | None = None
     """Keep the state of the rounds in the host's memory, and compress there. It saves 18 to 26 bytes of GPU memory for each
     parameter. null: if the GPU would be short of memory. Hosts may differ in it."""

@@ -4,9 +4,10 @@ import math
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from disttrain.compression import Compressor, Identity, RowColumn
+from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.co2 import CO2
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
@@ -30,7 +31,7 @@ SET_THE_ROUNDS = ("period", "outer_lr", "outer_momentum", "penalty", "clip")
 
 
 @strategies.register
-class CO2Config(SlowMoConfig):
+class CO2Config(SlowMoConfig, FollowingDefaults):
     """Local steps whose exchange runs in the background for a whole round (arXiv 2401.16265)."""
 
     name: Literal["co2"] = "co2"  # type: ignore[assignment]
@@ -58,14 +59,20 @@ class CO2Config(SlowMoConfig):
     """Rounds at the start in which workers wait for the exchange. null: none if workers keep their progress; else 10, but at most
     half of the run."""
 
-    @model_validator(mode="before")
     @classmethod
-    def _defaults_that_follow_other_settings(cls, given: Any) -> Any:
-        if not isinstance(given, dict):
-            return given
+    def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
         if given.get("keeps_progress", given.keys().isdisjoint(SET_THE_ROUNDS)) is False:
-            return {**AS_IN_THE_PAPER, **given}
-        return {"compressor": Identity(), **given} if given.get("reducer") == "all_reduce" else given  # codes cannot be summed
+            return AS_IN_THE_PAPER
+        return {"compressor": Identity()} if given.get("reducer") == "all_reduce" else {}  # codes cannot be summed
+
+    @property
+    def consequence(self) -> str:
+        if self.keeps_progress or "keeps_progress" in self.model_fields_set:
+            return ""
+        return (
+            "That is the paper's algorithm, whose workers begin each round at the common model, and learn less. To keep co2's "
+            "other defaults, add strategy.keeps_progress=true"
+        )
 
     @property
     def outer(self) -> OuterStep:

@@ -1,7 +1,8 @@
 """Decides whether to offload a strategy's state to host memory, because the GPU would run short of memory."""
 
-import torch
 from torch import Tensor
+
+from disttrain.worlds.process.memory import available_bytes, shares_memory_with_cpu
 
 TRAINING_BYTES = 12
 """Bytes for each parameter that training allocates after the strategy has begun: gradients and AdamW's two moments."""
@@ -20,8 +21,6 @@ def state_bytes(has_momentum: bool, keeps_old_errors: bool, refines: bool = Fals
 
 def is_short_of_memory(x: Tensor, state_bytes: int) -> bool:
     """Whether the device of the parameters ``x [L, d]`` should not hold the state."""
-    if x.device.type != "cuda":
+    if x.device.type != "cuda" or shares_memory_with_cpu(x.device):  # there, offloading would free nothing
         return False
-    free, _ = torch.cuda.mem_get_info(x.device)
-    cached = torch.cuda.memory_reserved(x.device) - torch.cuda.memory_allocated(x.device)
-    return state_bytes * x.numel() > MOST_SHARE * (free + cached - TRAINING_BYTES * x.numel())
+    return state_bytes * x.numel() > MOST_SHARE * (available_bytes(x.device) - TRAINING_BYTES * x.numel())

@@ -21,18 +21,19 @@ shorter than each of them, so α grows with the number of workers. None of this 
 `simulations/benchmarks/README.md`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import zip_longest
 from typing import Annotated, Any, ClassVar, Literal
 
 import torch
-from pydantic import Field, model_validator
+from pydantic import Field
 from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.compression import EF14, Compressor, Feedback, LowBit, ScaledSign
 from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.compression.vector_passes import pieces
+from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.core.parameters import Layout
 from disttrain.optim import Muon
 from disttrain.optim.muon import OrthogonalMomentum
@@ -40,7 +41,7 @@ from disttrain.strategies.base import strategies
 from disttrain.strategies.local_updates.engine import Landing, LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, equal_fragments
 from disttrain.strategies.local_updates.outer_step import OuterStep
-from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.strategies.optimizer_kind import KindName, OptimizerKind, Steps
 from disttrain.strategies.roles import ToleratesLateRounds
 from disttrain.strategies.thin_link import defaults, refined_steps
 from disttrain.strategies.thin_link.late_rounds import LateRounds
@@ -49,6 +50,7 @@ from disttrain.strategies.thin_link.offload import is_short_of_memory, state_byt
 from disttrain.strategies.thin_link.overshoot import Overshoot, sampled
 from disttrain.strategies.thin_link.refined_steps import RefinedSteps
 from disttrain.worlds.messages import Attendance, Header
+from disttrain.worlds.process.memory import shares_memory_with_cpu
 from disttrain.worlds.world import CPU, InFlight, World
 
 LAST_EXCHANGES, LAST_EXCHANGES_IN_16_BITS = 3, 8
@@ -116,10 +118,9 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         return equal_fragments(layout, self.num_fragments, self.period)
 
     def follow(self, optimizer: Optimizer) -> None:
-        if Steps.of(optimizer) is Steps.NORMALISED:
-            self.expect_adams_steps()
-        kind = self.context.soundness.optimizer or OptimizerKind.of(optimizer)
-        self._step_kind = kind.steps
+        own = self.context.optimizer_kind.find(optimizer)
+        kind = self.context.soundness.optimizer or own
+        self.context.optimizer_kind.on_change = self._keep_the_saved_kind
         may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows
         self._run_has_pull = kind.is_muon and may_pull
         if not isinstance(optimizer, OrthogonalMomentum):
@@ -128,7 +129,29 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon and COSMOS, not for {name}: remove it")
         elif may_pull and (pull := MomentumPull(optimizer, self)).places:
             self._pulls.append(pull)
+        self._fit_to_the_optimizer()
+
+    @property
+    def _kind(self) -> OptimizerKind | None:
+        """The kind of optimizer that decides everybody's outer step; None before :meth:`follow`."""
+        return self.context.soundness.optimizer or self.context.optimizer_kind.own
+
+    def _fit_to_the_optimizer(self) -> None:
+        kinds = self.context.optimizer_kind
+        assert kinds.own is not None
+        if kinds.steps_of(kinds.own) is Steps.NORMALISED:
+            self.expect_adams_steps()
+        else:
+            self._refined.expect_other_steps()
+        self._step_kind = kinds.steps_of(self._kind or kinds.own)
         self._fit_outer(0)
+
+    def _keep_the_saved_kind(self) -> None:
+        before = self._step_kind
+        self._fit_to_the_optimizer()
+        if self._step_kind is not before:
+            self.context.tell(f"note: strategy.optimizer_kind stays {self._step_kind.value}, as the run has begun with it; "
+                              f"a new run takes {before.value}")  # fmt: skip
 
     def expect_adams_steps(self) -> None:
         self._refined.expect_adams_steps(self.in_16_bits or self.context.weights_have_16_bits or self.x.element_size() == 2)
@@ -359,7 +382,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def description(self) -> str:
-        notes = [super().description]
+        notes = [super().description, self._optimizer_note]
         chosen = [f"momentum_pull {self._pull:g}"] if self._pull else []
         if self._pull or self._run_has_pull or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
@@ -369,6 +392,13 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         if self._means and self.in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
         return "; ".join(filter(None, [*notes, self._offload_note]))
+
+    @property
+    def _optimizer_note(self) -> str:
+        if self._kind is None:
+            return ""
+        adapters = ", with LoRA's adapters" if self._has_adapters and self._chooses_long_steps else ""
+        return f"optimizer_kind {self._step_kind.value}{adapters}"
 
     @property
     def _refining_note(self) -> str:
@@ -381,6 +411,26 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def warning(self) -> str:
+        return "; ".join(filter(None, [self._warning_of_rounds, self._warning_of_the_kind, self._warning_of_offloading]))
+
+    @property
+    def _warning_of_the_kind(self) -> str:
+        depends_on_it = self.config.leaves_outer_step_open or bool(self._refines)
+        if self._kind is None or not (self._kind.is_assumed and depends_on_it):
+            return ""
+        return (
+            f"no small copy of the optimizer could be stepped, so the rounds assume that it is like {self._step_kind.value}: "
+            "set strategy.optimizer_kind to sgd, adam or muon"
+        )
+
+    @property
+    def _warning_of_offloading(self) -> str:
+        if self.state_device is None or not shares_memory_with_cpu(self.x.device):
+            return ""
+        return "strategy.offload=true frees nothing, because this GPU and the CPU share one memory: remove it"
+
+    @property
+    def _warning_of_rounds(self) -> str:
         if self._late.waits_against_the_config and not self.may_retime:
             return "strategy.waits=false is for elastic runs: these workers wait for a late round"
         if self._chooses_long_steps:  # which give way to plain ones if they overshoot
@@ -403,13 +453,13 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
 
 @strategies.register
-class ThinLinkConfig(LocalUpdatesConfig):
+class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     """Local SGD that sends one bit for each parameter after a round, while workers go on training (arXiv 2508.15706,
     2605.20866)."""
 
     name: Literal["thin_link"] = "thin_link"
     runs: ClassVar = ThinLink
-    state_depends_on: ClassVar = ("waits", "refines_steps")
+    state_depends_on: ClassVar = ("waits", "refines_steps", "optimizer_kind")
     period: int = Field(8, ge=1)
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
     fragments: int = Field(1, ge=1)
@@ -442,20 +492,20 @@ class ThinLinkConfig(LocalUpdatesConfig):
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""
     isotropic: bool = False
     """Make the singular values of each matrix's mean delta equal (IsoLoCo, arXiv 2607.03011). See configs/isoloco.yaml."""
+    optimizer_kind: KindName | None = None
+    """The optimizer whose steps are most like yours. The default outer step depends on it. sgd: they grow with the gradient.
+    adam: they are normalised entry by entry. muon: matrix by matrix. null: it is found by stepping a small copy."""
     offload: bool | None = None
     """Keep the anchor and all other state in the host's memory, and compress there. It saves 14 to 26 bytes of GPU memory for
     each parameter. null: if the GPU would be short of memory. Hosts may differ in it."""
 
-    @model_validator(mode="before")
     @classmethod
-    def _defaults_of_fragments(cls, given: Any) -> Any:
-        if not isinstance(given, dict):
-            return given
+    def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
         period, fragments = given.get("period", cls.model_fields["period"].default), given.get("fragments")
         if not isinstance(period, int) or not isinstance(fragments, int) or period < 1 or fragments < 2:
-            return given
+            return {}
         feedback = {} if "compressor" in given else {"feedback": defaults.DECAYING_IN_FRAGMENTS}
-        return {"delay": -(-period // fragments)} | feedback | given
+        return {"delay": -(-period // fragments)} | feedback
 
     @property
     def sets_outer_step(self) -> bool:

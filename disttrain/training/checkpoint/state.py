@@ -25,7 +25,7 @@ from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base,
 from disttrain.core.parameters import as_shard, first_difference, in_dtypes_of, is_sharded, shard_of, unmapped
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.elastic.schedulers import SchedulerCatchUp
-from disttrain.optim import MatrixOptimizer
+from disttrain.optim import MatrixOptimizer, several
 from disttrain.recording.weights import BASE
 from disttrain.strategies.roles import with_expendables
 from disttrain.strategies.rounds import equal_workers
@@ -288,9 +288,10 @@ class OptimizerState:
             local_optimizer.load_state_dict(state_dict | {"param_groups": local_optimizer.state_dict()["param_groups"]})
         except Exception as error:  # the optimizer may be any class
             raise UserError(f"the checkpoint does not fit the optimizer: {type(error).__name__}: {error}") from error
-        for number, parameter in enumerate(parameters):
+        holders = [each for each in several.members_of(local_optimizer) for group in each.param_groups for _ in group["params"]]
+        for number, (parameter, holder) in enumerate(zip(parameters, holders, strict=True)):
             if number in state:
-                local_optimizer.state[parameter] = _as_saved(local_optimizer.state[parameter], state[number])
+                holder.state[parameter] = _as_saved(holder.state[parameter], state[number])
         groups = zip(self._optimizer.param_groups, self._configured, saved["configured"], saved["settings"], strict=True)
         for number, (group, configured, before, last) in enumerate(groups):
             # A value that the optimizer itself advanced (a counter, say) continues. One that the config has changed since wins.

@@ -1,6 +1,7 @@
 """Makes a config from a file and the command line's overrides. All mistakes are reported together, each with its place.
 
-An override ``optimizer.lr=3e-4`` replaces the value at its key; its value is read by the rules of the file.
+An override ``optimizer.lr=3e-4`` replaces the value at its key; its value is read by the rules of the file. A
+name in place of a component, as in ``strategy=econtrol``, stands for that component's ``name``.
 
 A *component* is a section whose ``name`` chooses a class, such as ``optimizer``. The *stamp* is the comment with release and
 format at the top of a config that a run has stored. In this file, a *notice* is a message for the user.
@@ -23,6 +24,7 @@ from pydantic import BaseModel, ValidationError
 
 from disttrain.core.component import ComponentConfig, Config, classes_at
 from disttrain.core.errors import users_mistakes
+from disttrain.core.following_defaults import notices_of
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.versions import CONFIG
@@ -49,6 +51,7 @@ DEFAULT = Origin("default")
 STEPS, EPOCHS = ("training", "steps"), ("training", "epochs")
 STAMP = "# written by disttrain {release}, format {format}\n"
 STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\r?\n")
+BARE_NAME = re.compile(r"(?!(?:null|None)$)[A-Za-z][\w-]*")
 SCRIPT_MARKER = "# the script's own"
 """The beginning of the ``config.yaml`` of a run that a user's own script has made."""
 OWN_SECTIONS = ("model", "data", "partition", "objective")
@@ -137,6 +140,8 @@ def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
     for text in overrides:
         key, equals, value = text.partition("=")
         keys = tuple(key.split("."))
+        if BARE_NAME.fullmatch(value) and _is_component(keys, settings.tree, RunConfig):
+            keys = (*keys, "name")
         if not (equals and all(keys) and key.isprintable()):
             settings.add_problem((text,), "not an override; write section.key=value", COMMAND_LINE)
         elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:
@@ -267,6 +272,7 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     # A run that an earlier release began goes on with that release's defaults.
     if config.training.resume == "auto" and legacy("defaults").keep_old_defaults(settings, config):
         config = validate(settings, type(config))
+    settings.notices += notices_of(config.strategy, "strategy")
     return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
 
 
@@ -289,6 +295,13 @@ def from_overrides(overrides: Sequence[str], model: type[M]) -> M:
     settings = Settings()
     apply_overrides(settings, overrides)
     _import_modules(settings)
+    _name_components(settings, model=model)
+    return validate(settings, model)
+
+
+def from_tree(tree: dict[str, Any], origin: Origin, model: type[M]) -> M:
+    """Returns a ``model`` from plain values, by the rules of a file. Raises a ConfigError with every mistake."""
+    settings = Settings(tree, {(): origin})
     _name_components(settings, model=model)
     return validate(settings, model)
 
@@ -389,22 +402,29 @@ def _import_modules(settings: Settings, *folders: str) -> None:
         raise _error(settings)
 
 
+def _is_component(path: KeyPath, tree: Mapping[str, Any], model: type[BaseModel]) -> bool:
+    return any(issubclass(each, ComponentConfig) for each in classes_at(path, tree, model))
+
+
 def _name_components(settings: Settings, path: KeyPath = (), model: type[BaseModel] = RunConfig) -> None:
     """Fills in the ``name`` of each component that has none, from ``path`` down.
 
     The name, and the settings that the section lacks, come from the field's default value. A section whose keys are all
-    commented out counts as an empty section.
+    commented out counts as an empty section, and a bare name as a section with that name.
     """
     section = settings.get(path)
     if not isinstance(section, dict):
         return
     classes = classes_at(path, settings.tree, model)
-    if any(issubclass(each, ComponentConfig) for each in classes):
+    if _is_component(path, settings.tree, model):
         settings.components.add(path)
     for key, info in classes[0].model_fields.items() if len(classes) == 1 else ():
         inner = (*path, key)
         if key in section and section[key] is None and isinstance(info.default, Config):
             section[key] = {}
+        if isinstance(name := section.get(key), str) and BARE_NAME.fullmatch(name) and _is_component(inner, settings.tree, model):
+            section[key] = {"name": name}
+            settings.origins[*inner, "name"] = settings.origin(inner)
         if isinstance(info.default, ComponentConfig):
             _name(settings, inner, info.default.name, info.default.model_dump(mode="json", exclude_unset=True))
         _name_components(settings, inner, model)

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.core.versions import CONFIG
 from disttrain.tasks.huggingface_files import is_name
 from disttrain.training.config import ConfigError, LoadedConfig, RunConfig
@@ -129,6 +130,8 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     for source in getattr(loaded.config.model, "sources", []):  # an adapter on Hugging Face names its base model
         _refuse_files({"model.path": source.name}, named)
     check(loaded)
+    for notice in loaded.notices:
+        logger.info(f"note: {notice}")
     return loaded.config
 
 

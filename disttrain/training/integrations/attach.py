@@ -6,6 +6,7 @@ to FSDP's meshes, or to the workers of a plain process group.
 
 import atexit
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib import import_module
@@ -21,17 +22,18 @@ from torch.optim import Optimizer
 from disttrain.core.admission import admit
 from disttrain.core.component import Config
 from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger
 from disttrain.core.parameters import check_alike, exchange_device, sharded_parts
 from disttrain.driver.attachment import Attachment, followed
 from disttrain.driver.balance.settings import PaceSetting
-from disttrain.driver.optimizers.several import SeveralOptimizers, members_of
 from disttrain.federated import federated_algorithms
 from disttrain.optim import OptimizerConfig
+from disttrain.optim.several import SeveralOptimizers, members_of
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.strategies.base import strategies
 from disttrain.training.config import load_config
-from disttrain.training.config.load import Settings, validate
+from disttrain.training.config.load import from_tree
 from disttrain.training.config.yaml import Origin
 from disttrain.training.integrations.beginning import Request, begin_alone, begin_among
 from disttrain.training.integrations.divided_optimizer import check_the_setting, warn_of_own_division
@@ -165,7 +167,10 @@ def _as_site(
 
 
 def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> StrategyConfig:
-    """Returns a strategy's config from its name and settings. A ConfigError names every mistake."""
+    """Returns a strategy's config from its name and settings. A ConfigError names every mistake.
+
+    The first process logs which defaults these settings have changed.
+    """
     if isinstance(strategy, str) and strategy.endswith((".yaml", ".yml")):
         strategy = load_config(strategy, counts_epochs=False).config.strategy
     if isinstance(strategy, str) and strategy in federated_algorithms.names() and strategy not in strategies.names():
@@ -177,7 +182,11 @@ def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> Strategy
         )
     given = strategy.model_dump(mode="json") if isinstance(strategy, StrategyConfig) else {"name": strategy}
     text = json.dumps({"strategy": given | settings}, default=lambda config: config.model_dump(mode="json"))
-    return validate(Settings(json.loads(text), {(): Origin("attach()")}), _Chosen).strategy
+    config = from_tree(json.loads(text), Origin("attach()"), _Chosen).strategy
+    if (dist.get_rank() if dist.is_initialized() else int(os.environ.get("LOCAL_RANK", "0"))) == 0:
+        for notice in notices_of(strategy if isinstance(strategy, StrategyConfig) else config, "strategy"):
+            logger.info(f"note: {notice}")
+    return config
 
 
 class _Chosen(Config):

@@ -18,7 +18,6 @@ from disttrain.core.parameters import sharded_parts
 from disttrain.driver.attachment import attach
 from disttrain.driver.balance.allocation import Row
 from disttrain.driver.balance.settings import PaceSetting, given_pace
-from disttrain.driver.optimizers.several import members_of
 from disttrain.driver.sharded.attachment import ShardedSite
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.own_shards import OwnShards
@@ -26,6 +25,7 @@ from disttrain.driver.sharded.part import ShardedPart, part_for
 from disttrain.driver.step_gradients import OWN_GRADIENT
 from disttrain.hub.site_names import check_name
 from disttrain.optim import MatrixOptimizer
+from disttrain.optim.several import members_of
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.strategies.delayed import Delayed
 from disttrain.training.integrations.fixed_sites import FixedSite

@@ -7,8 +7,8 @@ from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
-from disttrain.driver.optimizers.several import members_of
 from disttrain.optim import MatrixOptimizer
+from disttrain.optim.several import members_of
 from disttrain.training.integrations.beginning import Request
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World

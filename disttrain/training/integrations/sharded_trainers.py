@@ -12,8 +12,8 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device, gathered, is_sharded, shard_of, sharded_parts
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.optimizers.several import members_of
 from disttrain.optim import OptimizerConfig
+from disttrain.optim.several import members_of
 from disttrain.strategies import StrategyConfig
 from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.worlds import TorchWorld

@@ -177,6 +177,8 @@ class AttachedSite:
     def _announce(self, what: str) -> None:
         strategy = ": ".join(filter(None, [self._account.name, self.attached.strategy.description]))
         logger.info(f"site {self.name} {what}, with {strategy}")
+        if self.attached.strategy.warning:
+            logger.warning(self.attached.strategy.warning)
 
     @property
     def attached(self) -> Attachment:

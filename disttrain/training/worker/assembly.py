@@ -15,8 +15,10 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.balance.settings import BatchRules
 from disttrain.optim import MatrixOptimizer
+from disttrain.optim.several import SeveralOptimizers
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
+from disttrain.strategies.optimizer_kind import is_known
 from disttrain.strategies.roles import rounds_of
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
@@ -62,7 +64,8 @@ def assemble(
                 advise_on_sharding(optimizer, strategy, world)
             elif isinstance(optimizer, MatrixOptimizer):  # a script may have built it from a config
                 optimizer.config.share(optimizer, world, strategy.replicated)
-        if world.elastic or not is_from_config:  # otherwise all have the same
+        stepping = getattr(optimizer, "members_part", optimizer)  # under zero1, the optimizer inside
+        if world.elastic or not (is_from_config and is_known(stepping)):  # otherwise all have the same kind
             compare_optimizers(world, strategy, optimizer)
         attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
         return attached
@@ -87,6 +90,9 @@ def shard_optimizer_state(config: RunConfig, strategy: Strategy, optimizer: Opti
             f"strategy.inner=zero1 builds an optimizer for each member's parameters, and the {type(optimizer).__name__} that "
             "prepare() was given is built already: choose one by optimizer.name, or set strategy.inner=ddp"
         )
+    if isinstance(optimizer, SeveralOptimizers):
+        raise ValueError(f"strategy.inner=zero1 divides one optimizer, and {type(optimizer.members[0]).__name__} has an AdamW "
+                         "beside it: take optimizer.name=muon, or set strategy.inner=ddp")  # fmt: skip
     from disttrain.driver.optimizers.zero import ZeroOptimizer  # takes half a second to import
 
     assert isinstance(lane, TorchWorld)

@@ -23,6 +23,7 @@ from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.part import part_for
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import DDPConfig, Strategy
+from disttrain.strategies.optimizer_kind import is_known
 from disttrain.training.builtin_loop.compute import Compute
 from disttrain.training.builtin_loop.sharded_compute import ShardedCompute
 from disttrain.training.checkpoint.shards import FollowersStore, ShardedState
@@ -135,7 +136,7 @@ class ShardedProcess(WorkerProcess):
         with users_mistakes():
             attached = self._attach(config, strategy, world, module)
             optimizer = optimizer or config.optimizer.build(module)
-            if world.elastic:
+            if world.elastic or not is_known(optimizer):
                 compare_optimizers(world, strategy, optimizer)
             attached.follow(optimizer, config.lr_multiplier, config.training.clip_norm)
         if self._site.size > 1 and local_batch_norms(module):

@@ -36,16 +36,21 @@ def peak_memory_bytes(device: torch.device) -> int | None:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
 
 
+def shares_memory_with_cpu(device: torch.device) -> bool:
+    """Whether a GPU has no memory of its own, as on a DGX Spark or a Jetson."""
+    return device.type == "cuda" and bool(torch.cuda.get_device_properties(device).is_integrated)
+
+
 def available_bytes(device: torch.device | None = None) -> int:
     """Memory that this machine could give to a new process without swapping; or that a GPU could still give to this one."""
     if device is not None and device.type == "cuda":
-        return round(_capacity_bytes(device)) - _used_bytes(device)
+        return round(capacity_bytes(device)) - _used_bytes(device)
     return psutil.virtual_memory().available
 
 
 def has_room_for_heaps(model_bytes: int, processes: int) -> bool:
     """Whether the processes of a sharded model can keep what they free. Returning it about doubles a step's time on a CPU."""
-    return MODELS_IN_A_HEAP * model_bytes * processes <= USED_SHARE * _capacity_bytes(torch.device("cpu"))
+    return MODELS_IN_A_HEAP * model_bytes * processes <= USED_SHARE * capacity_bytes(torch.device("cpu"))
 
 
 class Headroom:
@@ -57,7 +62,7 @@ class Headroom:
 
     def most_samples(self, largest: int) -> int:
         """Extrapolates the largest batch that fits from the ``largest`` so far. Returns 0 if no limit is known."""
-        peak, capacity = peak_memory_bytes(self._device), _capacity_bytes(self._device)
+        peak, capacity = peak_memory_bytes(self._device), capacity_bytes(self._device)
         if not largest or peak is None or peak <= self._before:
             return 0
         return largest + int(largest * USED_SHARE * max(0.0, capacity - peak) / (peak - self._before))
@@ -69,7 +74,10 @@ def _used_bytes(device: torch.device) -> int:
     return psutil.Process().memory_info().rss
 
 
-def _capacity_bytes(device: torch.device) -> float:
+def capacity_bytes(device: torch.device) -> float:
+    """Returns the memory that this process can have on a device, including what it has now."""
+    if shares_memory_with_cpu(device):  # the driver counts the page cache as used, although the kernel gives it back
+        return available_bytes() + torch.cuda.memory_reserved(device)
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
     capacity = available_bytes() + _used_bytes(device)

@@ -252,7 +252,7 @@ def test_a_pass_that_runs_out_of_memory_gives_the_same_gradient_in_pieces(where)
 def test_the_forecast_lets_batches_take_half_of_the_free_memory(monkeypatch):
     monkeypatch.setattr(memory, "_used_bytes", lambda device: 1000)
     monkeypatch.setattr(memory, "peak_memory_bytes", lambda device: 1800)  # 100 for each of 8 samples
-    monkeypatch.setattr(memory, "_capacity_bytes", lambda device: 3000)
+    monkeypatch.setattr(memory, "capacity_bytes", lambda device: 3000)
     assert memory.Headroom(torch.device("cpu")).most_samples(8) == 14
 
 
@@ -269,8 +269,8 @@ SUMMARY = {
 def test_the_summary_tells_a_slower_worker_from_the_network():
     assert summary_lines(SUMMARY, None)[-3:] == [
         "waiting          1.0% of the time for the network, and 30.0% for a slower worker",
-        "worker 0         300 samples/s, 31 samples in a step",
-        "worker 1         2.5 samples/s, 1 sample in 25% of the steps",
+        "worker 0         300 samples/s without waiting, 31 samples in a step",
+        "worker 1         2.5 samples/s without waiting, 1 sample in 25% of the steps",
     ]
 
 

@@ -1,5 +1,8 @@
 """thin_link with its state in the host's memory, on a fake GPU: little more memory than training alone, and the same weights."""
 
+from types import SimpleNamespace
+
+import psutil
 import pytest
 import torch
 from torch import nn
@@ -7,8 +10,10 @@ from torch import nn
 from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
 from disttrain.strategies import AutoConfig, ThinLinkConfig, strategies
+from disttrain.strategies.auto.gradients import has_room_for_the_delay
 from disttrain.strategies.thin_link.offload import state_bytes
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.process.memory import available_bytes
 from tests.fake_cuda import FakeCuda
 
 
@@ -90,3 +95,19 @@ def test_auto_needs_no_more_than_is_reckoned_with_and_can_be_told_to_offload():
         without_the_mean = state_bytes(has_momentum=True, keeps_old_errors=False) - 3.9
         assert 12 < begun(AutoConfig(), gpu)[1] <= without_the_mean
         assert begun(AutoConfig(offload=True), gpu)[1] < 0.1
+
+
+def test_a_gpu_that_shares_the_cpus_memory_has_the_page_cache_too_and_offloads_nothing(monkeypatch):
+    monkeypatch.setattr(FakeCuda, "is_integrated", 1)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=2**20))
+    with FakeCuda(free_bytes=0):  # the page cache has filled what was free
+        unasked, forced = (begun_strategy(ThinLinkConfig(offload=offload)) for offload in (None, True))
+        assert available_bytes(unasked.x.device) == 2**20
+        monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda device: 0)
+        assert has_room_for_the_delay(unasked.x)
+        assert (unasked.state_device, unasked.warning) == (None, "")
+        assert "offload=true frees nothing" in forced.warning
+
+
+def begun_strategy(config):
+    return attach(nn.Linear(256, 256).to("cuda"), config.build(), StackedWorld(1)).strategy

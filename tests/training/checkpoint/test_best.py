@@ -13,7 +13,9 @@ def step_of_the_best(best):
     return best.found["step"]
 
 
-@pytest.mark.parametrize("name", ["validation_f1", "val/AUROC", "mean_dice", "validation_margin", "rewards", "rougeL", "accuracy"])
+@pytest.mark.parametrize(
+    "name", ["validation_f1", "val/AUROC", "mean_dice", "validation_margin", "rewards", "rougeL", "accuracy"]
+)
 def test_the_highest_score_is_the_best(name):
     assert step_of_the_best(Best(name)) == 1
     assert not Best(name).warning

@@ -25,7 +25,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import sharded_parts
 from disttrain.core.wrapping import replaced, wrap, wrapped
-from disttrain.optim import MatrixOptimizer, OptimizerConfig
+from disttrain.optim import ImportedOptimizerConfig, MatrixOptimizer, OptimizerConfig
 from disttrain.strategies import DDPConfig
 from disttrain.training.integrations import worker_files
 from disttrain.training.integrations.attach import SHARDED, begin, connect
@@ -361,12 +361,11 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
         if trainer.optimizer is not None:
             _notify(trainer, logger.warning, f"{optimizer.name} replaces the Trainer's {type(trainer.optimizer).__name__}: give "
                                              "an optimizer to only one of Trainer() and attach()")  # fmt: skip
-        optimizer = _with_the_trainers_rate(optimizer, trainer.args)
+        optimizer = _with_the_trainers_rate(optimizer, trainer.args, trainer.model)
         trainer.optimizer = None if trainer.is_fsdp_enabled else optimizer.build(trainer.model)
-        rates = "".join(f", {name}={getattr(optimizer, name)}" for name in ("lr", "adamw_lr") if hasattr(optimizer, name))
-        _notify(
-            trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does not"
-        )
+        rates = "".join(f", {name}={getattr(optimizer, name)}" for name in ("lr", "adamw_lr") if getattr(optimizer, name, None))
+        _notify(trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does "
+                                      f"not, and lr replaces its learning_rate={trainer.args.learning_rate:g}")  # fmt: skip
     exchange = TrainerHooks(trainer, optimizer, request)
     trainer.add_callback(exchange)
     for name in ("remove_callback", "pop_callback"):  # let these methods accept the handle in place of the callback
@@ -395,12 +394,14 @@ def _check_sharding(trainer: Any, request: Request) -> None:
                 'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
 
 
-def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any) -> OptimizerConfig:
+def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any, model: torch.nn.Module) -> OptimizerConfig:
     """Lets the AdamW inside a matrix optimizer have the rate that the user has given the Trainer, unless it has one of its own.
 
     The default of ``adamw_lr`` suits pretraining. It is a hundred times the rate at which embeddings are usually fine-tuned.
     """
     is_unset = hasattr(optimizer, "adamw_lr") and "adamw_lr" not in optimizer.model_fields_set
+    if isinstance(optimizer, ImportedOptimizerConfig):
+        is_unset = optimizer.adamw_lr is None and optimizer.takes_only_matrices(model)
     if is_unset and args.learning_rate > 0 and args.learning_rate != type(args).learning_rate:
         return optimizer.model_copy(update={"adamw_lr": args.learning_rate})
     return optimizer

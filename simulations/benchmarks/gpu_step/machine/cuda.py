@@ -92,7 +92,9 @@ def _synchronize(device: Any = None) -> None:
 
 def install() -> None:
     default = Stream(queue=RECORDER.default_stream)
-    properties = SimpleNamespace(name="NVIDIA H100", major=9, minor=0, total_memory=MEMORY_BYTES, uuid="the first")
+    properties = SimpleNamespace(
+        name="NVIDIA H100", major=9, minor=0, total_memory=MEMORY_BYTES, uuid="the first", is_integrated=0
+    )
     answers = {
         "_lazy_init": None,
         "set_device": None,

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
-from disttrain.driver.gradient_hooks import after_each_gradient
+from disttrain.core.gradient_hooks import after_each_gradient
 
 EACH_ONCE = "step each of the optimizers that attach() was given once in every step"
 PASS_BETWEEN_STEPS = (
@@ -22,7 +22,7 @@ PASS_BETWEEN_STEPS = (
 
 
 class SeveralOptimizers(Optimizer):
-    """One optimizer with the groups and the state of all ``members``. The loop steps each member itself, in any order.
+    """One optimizer with the groups and the state of all ``members``. The loop steps it, or each member in any order.
 
     After :meth:`register_hooks`, its step pre-hooks run before the first member's step, and its post-hooks after the last one's.
     """

@@ -1,0 +1,68 @@
+"""Configs in which one setting changes the defaults of others, and the notice that tells the user of it."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
+
+from pydantic import ModelWrapValidatorHandler, model_validator
+
+from disttrain.core.component import Config
+
+
+class FollowingDefaults(Config):
+    """A config whose defaults depend on the settings that are given. ``model_fields_set`` has only the given ones."""
+
+    @classmethod
+    def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Returns the defaults that follow from the ``given`` settings, which are not validated yet."""
+        return {}
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _with_following_defaults(cls, given: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
+        if not isinstance(given, dict):
+            return handler(given)
+        defaults = cls.defaults_for(given)
+        config = handler({**defaults, **given})
+        config.model_fields_set.difference_update(defaults.keys() - given.keys())
+        return config
+
+    @property
+    def consequence(self) -> str:
+        """A sentence on what the changed defaults mean, if their values do not show that."""
+        return ""
+
+    def notice(self, section: str) -> str:
+        """Returns the message that names the settings that given ones have changed; empty if there are none."""
+        given = {key: value for key, value in self if key in self.model_fields_set}
+        defaults = self.defaults_for(given)
+        changed = [text for key in defaults if key not in given for text in _changes(self, key)]
+        if not changed:
+            return ""
+        causes = [key for key, value in given.items() if self.defaults_for({key: value}) != self.defaults_for({})]
+        named = [f"{section}.{text}" for key in causes for text in [*_changes(self, key)] or [_written(key, given[key])]]
+        return ". ".join(filter(None, [f"{' '.join(named)} also sets {' '.join(changed)}", self.consequence]))
+
+
+def _changes(config: Config, key: str, usual: Config | None = None) -> Iterator[str]:
+    """Yields a setting as overrides, as far as it differs from its default, or from its value in ``usual``."""
+    value = getattr(config, key)
+    default = type(config).model_fields[key].default if usual is None else getattr(usual, key)
+    if not isinstance(value, Config):
+        yield from [_written(key, value)] if value != default else []
+        return
+    is_same_class = type(value) is type(default)
+    if not is_same_class:
+        yield _written(f"{key}.name", getattr(value, "name", None))
+    for inner in type(value).model_fields:
+        yield from (f"{key}.{text}" for text in _changes(value, inner, default if is_same_class else None))
+
+
+def _written(key: str, value: Any) -> str:
+    return f"{key}={value if isinstance(value, str) else json.dumps(value, default=str)}"
+
+
+def notices_of(config: Config, section: str) -> list[str]:
+    """Returns the notice of any config, as a list that is empty if it has none."""
+    notice = config.notice(section) if isinstance(config, FollowingDefaults) else ""
+    return [notice] if notice else []
