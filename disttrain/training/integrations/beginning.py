@@ -29,6 +29,7 @@ from disttrain.optim.several import members_of
 from disttrain.strategies import LocalConfig, StrategyConfig
 from disttrain.strategies.delayed import Delayed
 from disttrain.training.integrations.fixed_sites import FixedSite
+from disttrain.training.integrations.repeated_rows import warn_of_repeats
 from disttrain.training.worker.accounts import Account
 from disttrain.training.worker.handshake import compare_optimizers, handshake_for_attach
 from disttrain.training.worker.model_function import model_metadata, refuse_other_function
@@ -121,6 +122,8 @@ def begin_among(
     attached.balancer.begin(request.pace, batches, weighs_gradients=not request.loop_weighs_gradients)
     if importance := _importance(world, [each["samples"] for each in everybody], [each["batch"] for each in everybody]):
         attached.balancer.count_by_data(importance, request.samples or 1, request.batch_size or 0)
+    if world.is_private and world.site.is_leader and request.samples:  # the balancer cannot compare with hidden sizes
+        warn_of_repeats((request.steps or 0) * (request.batch_size or 0), request.samples, "add data, or agree on fewer steps")
     return Account(attached, config.name)
 
 

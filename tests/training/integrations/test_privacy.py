@@ -99,6 +99,13 @@ def coordinator(study, monkeypatch):
     served.result(30)
 
 
+def test_a_site_that_cannot_compare_sizes_is_told_that_it_repeats_its_rows(line, coordinator, caplog):
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    disttrain.attach(model, optimizer, "local_sgd", steps=40, batch_size=8, samples=16, join=line).finish()
+    assert caplog.text.count("this site goes through its 16 samples about 20 times") == 1
+
+
 def stored(study):
     """Returns every object that sites write, as the owner can read it."""
     names = [name for name in study.owner.list("") if "/from/" in name or name.startswith(("start/", "notice/", "run"))]
