@@ -4,7 +4,8 @@ Begin with ``work.py``, which defines an algorithm as three pure functions; FedA
 ``rounds.py`` has the round loop, and ``config.py`` its settings. ``participation.py`` selects clients, ``curriculum.py`` orders
 them and their samples, and ``link_compression.py`` compresses what is sent. ``ray_engine.py`` computes clients on Ray, and
 ``divergence.py`` detects a diverging loss. ``member.py`` and its drivers make rounds without a server. ``model_layout.py``
-names the tensors in a vector, and ``vector_optimizer.py`` steps one by AdamW, Muon and the others.
+names the tensors in a vector, and ``vector_optimizer.py`` steps one by AdamW, Muon and the others. ``integer_state.py``
+merges the tensors that have no mean.
 
 The rounds here see only flat vectors. ``disttrain.training.simulation.federated`` runs them on a config's model and data, and
 ``disttrain.training.consortium`` runs them between real sites.

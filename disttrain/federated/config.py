@@ -58,8 +58,11 @@ class FederatedConfig(RoundsConfig):
     personal: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """Parameters and buffers that each site trains and keeps for itself: names, or patterns such as "head.*"."""
     buffers: Literal["average", "local"] = "average"
-    """What becomes of BatchNorm's running statistics. average: the server averages them by rows. local: each site keeps its
-    own."""
+    """What becomes of the buffers that training changes, such as BatchNorm's running statistics. average: the server averages
+    floats by rows, and takes an integer buffer from the sites that have changed it. local: each site keeps its own."""
+    moving: tuple[Annotated[str, Field(min_length=1)], ...] | None = ()
+    """Frozen weights and buffers that training changes, and that are merged: names, or patterns such as "teacher.*".
+    `disttrain.federate` finds those itself that the first pass changes. null: it does not, as in runs of 0.3.0."""
     micro_batch_size: Count | None = None
     """The most samples in one forward pass of one process. Gradients of a larger batch are accumulated. Sites may differ in it.
     null: a process computes its part of the batch at once."""

@@ -3,8 +3,11 @@
 A model has up to three vectors::
 
     x            the trained parameters that all sites share. The algorithm sees only this one
-    statistics   the running statistics of BatchNorm. The server averages them by the sites' rows, under every algorithm
+    statistics   the buffers and frozen weights that training changes, such as BatchNorm's running statistics or a teacher. Under
+                 every algorithm, the server averages the floats by the sites' rows, and merges integers by `integer_state.py`
     personal     the parameters and buffers that a site keeps to itself. They are part of its state, and are never sent
+
+All vectors are of floats. They hold an integer tensor's bits in pieces of at most 16, which float32 represents exactly.
 """
 
 import math
@@ -19,6 +22,7 @@ from disttrain.hub.protocol.messages import WireMessage
 from disttrain.optim.base import Role
 
 STATISTICS, PERSONAL = "statistics", "personal"
+IntegerName = Literal["bool", "uint8", "int8", "int16", "int32", "int64", "uint16", "uint32", "uint64"]
 
 
 class TensorEntry(WireMessage):
@@ -26,24 +30,58 @@ class TensorEntry(WireMessage):
     shape: tuple[NonNegativeInt, ...] = Field(max_length=16)
     role: Role | None = None
     """How an optimizer treats a parameter. A buffer has none."""
+    integer: IntegerName | None = None
+    """The dtype of a tensor that is not of floats."""
+    is_saved: bool = True
+    """Whether files of weights have the tensor. They lack a non-persistent buffer."""
 
     @property
     def numel(self) -> int:
         return math.prod(self.shape)
 
+    @property
+    def size(self) -> int:
+        """The number of entries that the tensor takes in a vector."""
+        return self.numel * (1 if self.integer is None else max(1, self._dtype.itemsize // 2))
+
+    @property
+    def _dtype(self) -> torch.dtype:
+        dtype: torch.dtype = getattr(torch, str(self.integer))
+        return dtype
+
+    @property
+    def _piece_dtype(self) -> torch.dtype:
+        return self._dtype if self._dtype.itemsize == 1 else torch.int16
+
+    def encoded(self, tensor: Tensor, dtype: torch.dtype) -> Tensor:
+        """Returns a tensor on the CPU as its part ``[size]`` of a vector."""
+        if self.integer is None:
+            return tensor.to(dtype).flatten()
+        dense = torch.empty(self.numel, dtype=self._dtype, device="cpu").copy_(tensor.flatten())
+        return dense.view(self._piece_dtype).to(dtype)
+
+    def decoded(self, part: Tensor) -> Tensor:
+        """Undoes :meth:`encoded`. A tensor of floats is a view of ``part``."""
+        if self.integer is None:
+            return part.view(self.shape)
+        return part.to(self._piece_dtype).view(self._dtype).view(self.shape)
+
 
 def size_of(entries: Sequence[TensorEntry]) -> int:
-    return sum(each.numel for each in entries)
+    return sum(each.size for each in entries)
 
 
 def views_of(entries: Sequence[TensorEntry], vector: Tensor) -> dict[str, Tensor]:
-    """Returns the tensors inside a flat vector by name, as views."""
-    pieces = vector.split([each.numel for each in entries]) if entries else ()
-    return {each.name: piece.view(each.shape) for each, piece in zip(entries, pieces, strict=True)}
+    """Returns the tensors inside a flat vector by name, as views. Only integer tensors are copies."""
+    pieces = vector.split([each.size for each in entries]) if entries else ()
+    return {each.name: each.decoded(piece) for each, piece in zip(entries, pieces, strict=True)}
 
 
 class ModelLayout(WireMessage):
-    """The tensors in each vector, in order. In ``personal``, the parameters stand before the buffers."""
+    """The tensors in each vector, in order.
+
+    In ``statistics``, floats stand before integers. In ``personal``, the trained parameters stand before the other tensors.
+    """
 
     shared: tuple[TensorEntry, ...] = Field(min_length=1)
     statistics: tuple[TensorEntry, ...] = ()
@@ -56,6 +94,18 @@ class ModelLayout(WireMessage):
         if len(set(names)) < len(names) or "__metadata__" in names:
             raise ValueError("a tensor's name stands twice, or is reserved")
         return self
+
+    @model_validator(mode="after")
+    def _has_its_integers_in_place(self) -> Self:
+        are_integers = [each.integer is not None for each in self.statistics]
+        if are_integers != sorted(are_integers) or any(each.integer for each in self.shared):
+            raise ValueError("integers stand among the trained parameters, or before floats")
+        return self
+
+    @property
+    def integers(self) -> tuple[TensorEntry, ...]:
+        """The entries at the end of ``statistics`` that are not averaged."""
+        return tuple(each for each in self.statistics if each.integer is not None)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -73,9 +123,10 @@ class ModelLayout(WireMessage):
         return self.model_copy(update={"personal": ()})
 
     def tensors(self, vectors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Returns the tensors in those of the model's vectors that are given."""
+        """Returns the tensors in those of the model's vectors that are given, as a file of weights has them."""
         given = [views_of(entries, vectors[name]) for name, entries in self.entries.items() if name in vectors]
-        return {name: tensor for views in given for name, tensor in views.items()}
+        unsaved = {each.name for each in self.personal if not each.is_saved}
+        return {name: tensor for tensors in given for name, tensor in tensors.items() if name not in unsaved}
 
     def vectors(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns new vectors on the CPU. Raises a ValueError if a tensor is missing, or has another shape."""
@@ -83,7 +134,7 @@ class ModelLayout(WireMessage):
             if each.name not in tensors or tensors[each.name].shape != each.shape:
                 raise ValueError(f"they are of another model, because they lack {each.name} of the shape {list(each.shape)}")
         return {
-            name: torch.cat([tensors[each.name].detach().to("cpu", self.dtype).flatten() for each in entries])
+            name: torch.cat([each.encoded(tensors[each.name].detach().cpu(), self.dtype) for each in entries])
             for name, entries in self.entries.items()
         }
 

@@ -30,8 +30,9 @@ from torch.utils._pytree import register_dataclass, tree_map
 from disttrain.compression.base import all_finite
 from disttrain.federated.config import FederatedConfig
 from disttrain.federated.curriculum import LOSS, EasyClientsConfig
+from disttrain.federated.integer_state import voted
 from disttrain.federated.link_compression import HELD, Downlink, compresses
-from disttrain.federated.model_layout import STATISTICS, ModelLayout, model_in
+from disttrain.federated.model_layout import STATISTICS, ModelLayout, model_in, size_of
 from disttrain.federated.participation import Arrivals, answering
 from disttrain.federated.vector_optimizer import VectorOptimizer
 from disttrain.federated.work import Clients, Ledger, Part, Plan, Problem, Reply, Sum, Vectors, Work, entries_of
@@ -59,6 +60,7 @@ class BlockResult:
     sums: Mapping[str, Sum]  # of each vector of the replies
     state: Vectors  # the clients' new states, which the server has not yet committed
     ledger: Ledger
+    statistics: Part | None = None  # each client's own, because the integers in them cannot be added up
 
 
 class EngineFailed(RuntimeError):
@@ -123,7 +125,7 @@ def reduce(block: Block, reply: Reply, state: Vectors, ledger: Ledger) -> BlockR
     for part in reply.values():
         accepted &= all_finite(part.values) | (part.weights == 0)
     sums = {name: _sum(part, accepted) for name, part in reply.items()}
-    return BlockResult(block.clients, accepted, sums, state, ledger)
+    return BlockResult(block.clients, accepted, sums, state, ledger, reply.get(STATISTICS))
 
 
 def _sum(part: Part, accepted: Tensor) -> Sum:
@@ -183,7 +185,7 @@ class Federation:
         lr: returns the local learning rate of a round.
         folder: the place for the clients' vectors, if they are large enough to be memory-mapped.
         layout: the tensors in the model's vectors, which optimizers need.
-        statistics: the initial running statistics ``[s]``, if the model has any that are averaged.
+        statistics: the initial vector ``[s]`` of the untrained tensors that are merged, if the model has any.
 
     Attributes:
         server: the server's vectors ``[d]`` by name.
@@ -308,13 +310,29 @@ class Federation:
         return [result for result in self.engine.run(blocks) if result is not None]
 
     def _aggregate(self, results: Sequence[BlockResult], plan: Plan) -> None:
-        sums = {name: self._total([result.sums[name] for result in results]) for name in results[0].sums}
-        statistics = {STATISTICS: sums.pop(STATISTICS).mean} if STATISTICS in self.server else {}
+        sums = {name: self._total([result.sums[name] for result in results]) for name in results[0].sums if name != STATISTICS}
+        statistics = {STATISTICS: self._merged_statistics(results)} if STATISTICS in self.server else {}
         server = self.algorithm.aggregate(self.server, sums, plan)
         self.server = {**server, "x": self._optimized(self.server["x"], server["x"], plan), **statistics}
         if self._held:
             self.change = self.downlink.encode(self.server, self._held, plan)
             self._held = self.downlink.applied(self._held, self.change)
+
+    def _merged_statistics(self, results: Sequence[BlockResult]) -> Tensor:
+        integers = () if self.layout is None else self.layout.integers
+        before = self.server[STATISTICS]
+        border = len(before) - size_of(integers)
+        sums = [result.sums[STATISTICS] for result in results]
+        floats = self._total([replace(each, vector=each.vector[:border]) for each in sums]).mean if border else before[:0]
+        if not integers:
+            return floats
+        rows: list[Tensor] = []
+        weights: list[float] = []
+        for result in results:
+            assert result.statistics is not None
+            rows += result.statistics.values[:, border:].unbind()
+            weights += (result.statistics.weights * result.accepted).tolist()
+        return torch.cat([floats, voted(integers, before[border:], rows, self.config.mean.limited(weights))])
 
     def _optimized(self, before: Tensor, after: Tensor, plan: Plan) -> Tensor:
         """Returns the model after the server's optimizer has replaced the algorithm's step. A round without a step has none."""

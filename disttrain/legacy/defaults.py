@@ -11,11 +11,11 @@ from safetensors import SafetensorError
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.legacy import format_1
-from disttrain.legacy.migrations import PAPERS_FEDAMD, config_in_checkpoint
+from disttrain.legacy.migrations import PAPERS_FEDAMD, config_in_checkpoint, with_only_statistics
 from disttrain.legacy.settings import translated
 from disttrain.recording.run_folder import RunFolder, step_folder
 from disttrain.training.checkpoint.store import SHARED, CheckpointError, CheckpointStore, Manifest
-from disttrain.training.config.load import DEFAULT, Settings, amended
+from disttrain.training.config.load import DEFAULT, Settings, amended, read_file
 from disttrain.training.config.schema import RunConfig
 
 _ROUNDS = "co2 diloco local_sgd overlap_local_sgd slowmo streaming_diloco"
@@ -65,13 +65,15 @@ def keep_old_defaults(settings: Settings, config: RunConfig) -> bool:
     if of_fedamd := kept_of_fedamd(config, stored):
         settings.tree["federated"]["algorithm"] |= of_fedamd
         settings.notices.append(FEDAMD_STAYS)
+    if keeps_statistics := _keeps_only_statistics(config, stored):
+        settings.tree["federated"]["moving"] = None
     has_new_tokens = stored["data"]["name"] in ("answers", "preferences") and stored["data"].get("tokenizer") != "bytes"
     if manifest.format < 6 and has_new_tokens:
         settings.notices.append("examples get the special tokens of their tokenizer from now on, so the loss may jump a little")
     if manifest.format < 12 and stored["data"]["name"] == "answers" and stored["data"].get("answer") == "completion":
         settings.notices.append("if rows are messages with a role and a text, as OpenAssistant's are, this run has learned them "
                                 "as whole texts. They are conversations from now on, so start such a run anew")  # fmt: skip
-    return bool(kept or of_fedamd)
+    return bool(kept or of_fedamd or keeps_statistics)
 
 
 def kept_of_fedamd(config: RunConfig, stored: dict[str, Any]) -> dict[str, Any]:
@@ -90,6 +92,24 @@ def with_kept_fedamd(config: RunConfig, earlier: RunConfig) -> RunConfig:
         return config
     logger.info(f"note: {FEDAMD_STAYS}")
     return amended(config, [f"federated.algorithm.{key}={json.dumps(value)}" for key, value in kept.items()])
+
+
+def _keeps_only_statistics(config: RunConfig, stored: dict[str, Any]) -> bool:
+    """Returns whether ``config`` needs ``federated.moving=null`` to continue the run of the ``stored`` config."""
+    before = stored.get("federated") or {}
+    if config.federated is None or config.federated.moving is None or before.get("moving", ()) is not None:
+        return False
+    if config.federated.moving:
+        raise UserError("federated.moving: the run that is to go on has no place for these tensors: remove the setting, or "
+                        "begin another run with a new run.directory")  # fmt: skip
+    return True
+
+
+def with_kept_statistics(config: RunConfig, earlier: Path) -> RunConfig:
+    """Returns the config of an owner who continues the run whose config is stored at ``earlier``."""
+    if not _keeps_only_statistics(config, with_only_statistics(read_file(earlier).tree)):
+        return config
+    return amended(config, ["federated.moving=null"])
 
 
 def _false_heads(manifest: Manifest, stored: dict[str, Any]) -> set[str]:
@@ -114,5 +134,6 @@ def _newest(run: Path) -> tuple[Manifest | None, dict[str, Any]]:
         with suppress(CheckpointError, UserError, KeyError):  # the resume reports it
             manifest = Manifest.read(store.directory / step_folder(step))
             shared = manifest.facts if isinstance(manifest, format_1.FirstManifest) else manifest.content(SHARED, lazily=True)
-            return manifest, translated(config_in_checkpoint(shared["config"], manifest.format, manifest.folder))
+            config = config_in_checkpoint(shared["config"], manifest.format, manifest.folder)
+            return manifest, translated(with_only_statistics(config))  # in this order, since translated() adds today's defaults
     return None, {}

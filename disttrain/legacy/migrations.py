@@ -160,15 +160,6 @@ def _checkpoint_with_the_papers_fedamd(parts: Stored, fresh: Fresh) -> Stored:
     )
 
 
-def _best_by_its_name(parts: Stored, fresh: Fresh) -> Stored:
-    """The best value was the highest if the metric's name had "accuracy" in it, and otherwise the lowest."""
-    shared = parts.get("shared", {})
-    if not shared.get("best"):
-        return parts
-    direction = "highest" if "accuracy" in (shared["config"]["checkpoint"]["best"] or "") else "lowest"
-    return parts | {"shared": shared | {"best": shared["best"] | {"direction": direction}}}
-
-
 def _kind_by_keys(state: Stored, fresh: Fresh) -> Stored:
     """The kind of an optimizer was guessed from the names of its settings. A run keeps it, and hands it to its newcomers."""
     return state | {"driver": state.get("driver", {}) | {"kind_by_keys": True}}
@@ -176,7 +167,26 @@ def _kind_by_keys(state: Stored, fresh: Fresh) -> Stored:
 
 def _checkpoint_with_guesses(parts: Stored, fresh: Fresh) -> Stored:
     own = {"own": _kind_by_keys(parts["own"], None)} if "own" in parts else {}
-    return _best_by_its_name(parts, None) | own
+    return _checkpoint_with_only_statistics(parts, None) | own
+
+
+def with_only_statistics(tree: Stored) -> Stored:
+    """``federate`` merged only running statistics. The vectors of such a run have no place for other buffers or frozen weights.
+
+    A config that names its data or divides them is not one of ``federate``, and nothing has changed for it.
+    """
+    section = tree.get("federated")
+    data = tree.get("data")
+    has_paths = isinstance(data, dict) and data.get("paths")
+    has_partition = tree.get("partition", {}).get("name", "none") != "none"
+    if not isinstance(section, dict) or has_paths or has_partition:
+        return tree
+    return tree | {"federated": {"moving": None} | section}
+
+
+def _checkpoint_with_only_statistics(parts: Stored, fresh: Fresh) -> Stored:
+    shared = parts.get("shared", {})
+    return parts | {"shared": shared | {"config": with_only_statistics(shared["config"])}} if "config" in shared else parts
 
 
 def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:
@@ -205,7 +215,8 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 11): (12, _unchanged),  # only its config is of an older format
     (CHECKPOINT, 12): (13, _checkpoint_with_the_papers_co2),
     (CHECKPOINT, 13): (14, _checkpoint_with_the_papers_fedamd),
-    (CHECKPOINT, 14): (15, _checkpoint_with_guesses),  # its groups join no stacks, and shard owners' pieces are cut when read
+    # Its groups also join no stacks, and its shard owners' pieces are cut when they are read.
+    (CHECKPOINT, 14): (15, _checkpoint_with_guesses),
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -216,7 +227,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 8): (9, _unchanged),  # it lacks wandb's entity, name and tags, and its data.prompt is never a list
     (CONFIG, 9): (10, with_the_papers_co2),  # it also lacks settings whose defaults do what it did
     (CONFIG, 10): (11, with_the_papers_fedamd),
-    (CONFIG, 11): (12, _unchanged),  # it lacks checkpoint.best_is, strategy.optimizer_kind and an imported class's adamw_lr
+    (CONFIG, 11): (12, _unchanged),  # it lacks checkpoint.best_is, optimizer_kind, moving, and an imported class's adamw_lr
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

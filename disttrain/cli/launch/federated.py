@@ -63,6 +63,7 @@ def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunF
         earlier = load_config(folder.config).config if folder.config.is_file() else None
         if earlier is not None:
             config = legacy("defaults").with_kept_fedamd(config, earlier)
+            config = legacy("defaults").with_kept_statistics(config, folder.config)
         return config.pinned(earlier), folder, folders.load_owner_line(folder)
     config = config.pinned()
     config.model.check()
@@ -79,7 +80,7 @@ def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
     line, states = replace(before, place=address.place), States(folder.checkpoints)
     with open_as_owner(line) as store:
         found = continuation.examine(store, states)
-    published = found.config or (terms.for_sites(load_config(folder.config).config) if folder.config.is_file() else "")
+    published = found.config or (terms.for_sites(_stored_config(folder)) if folder.config.is_file() else "")
     if changed := terms.differences(config, published):
         raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
                         "continue it, or begin another with a new run.directory")  # fmt: skip
@@ -89,6 +90,12 @@ def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
         logger.info(f"{found.fault}, so it goes on from {folder.path}, which has round {start}. {words_for_sites(before, line)}")
     elif before.place != line.place:
         logger.info(f"the run's hub has another address now. {words_for_sites(before, line)}")
+
+
+def _stored_config(folder: RunFolder) -> RunConfig:
+    """Returns the config in a run's folder, with the defaults that its release had for later settings."""
+    config: RunConfig = legacy("defaults").with_kept_statistics(load_config(folder.config).config, folder.config)
+    return config
 
 
 def _run_owner_on_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:

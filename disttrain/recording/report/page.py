@@ -19,7 +19,6 @@ from disttrain.recording.run_folder import RunFolder, write_atomically
 from disttrain.recording.summary import label_in, worker_rows
 
 MOST_SPANS = 8
-MOST_SITE_SCORES = 12
 NOTHING = "–"
 SITE_METRICS = (("loss", ".4f"), ("alone", ".4f"), ("samples", ",.0f"), ("step", ",.0f"))
 """The keys of a site's validation metrics in the summary, each with its number format."""
@@ -34,25 +33,24 @@ def site_table(run: RunRecord) -> list[tuple[str, ...]]:
     if not isinstance(metrics, dict) or not metrics:
         return []
     unit, spans = "round" if run.federated else "step", {str(each.worker): each.spans for each in run.rounds.contributors}
-    sites = {site: _site_record(site, metrics.get(site)) for site in [*metrics, *spans]}
-    known = {key for key, _ in SITE_METRICS}
-    scores = list(dict.fromkeys(key for own in sites.values() for key in own.summary if key not in known))[:MOST_SITE_SCORES]
-    loss, alone, *others = SITE_METRICS
-    shown = [loss, alone, *((key, ".1%" if key == "accuracy" else ".4g") for key in scores), *others]
-    named = [key[:1].upper() + key[1:].replace("_", " ") for key in scores]
-    rows = [["Site", "Validation loss", "Trained alone", *named, "Held-out samples", f"After {unit}", f"Counted in {unit}s"]]
-    for site, own in sites.items():
-        numbers = [NOTHING if (value := own.number(key)) is None else format(value, form) for key, form in shown]
-        rows.append([label_in(run.summary, site), *numbers, _spans_text(spans.get(site, []))])
+    titles = ["Site", "Validation loss", "Trained alone", "Held-out samples", f"After {unit}", f"Counted in {unit}s"]
+    further = {site: _further_metrics(validation) for site, validation in metrics.items()}
+    names = list(dict.fromkeys(name for values in further.values() for name in values))[:MOST_METRICS]
+    rows = [[*titles[:3], *names, *titles[3:]]]
+    for site in dict.fromkeys([*metrics, *spans]):
+        own = RunRecord(site, [], metrics[site] if isinstance(metrics.get(site), dict) else {})
+        numbers = [NOTHING if (value := own.number(key)) is None else format(value, form) for key, form in SITE_METRICS]
+        values = RunRecord(site, [], further.get(site, {}))
+        more = [NOTHING if (value := values.number(name)) is None else f"{value:.4g}" for name in names]
+        rows.append([label_in(run.summary, site), *numbers[:2], *more, *numbers[2:], _spans_text(spans.get(site, []))])
     columns = [column for column in zip(*rows, strict=True) if set(column[1:]) != {NOTHING}]
     return list(zip(*columns, strict=True))
 
 
-def _site_record(site: str, validation: Any) -> RunRecord:
-    """Returns a site's validation, with its further ``metrics`` beside its loss. The summary may be damaged."""
-    own = dict(validation) if isinstance(validation, dict) else {}
-    further = own.pop("metrics", None)
-    return RunRecord(site, [], (further if isinstance(further, dict) else {}) | own)
+def _further_metrics(validation: object) -> dict[str, Any]:
+    """Returns a site's metrics besides its loss. The summary may have been read from a damaged file."""
+    values = validation.get("metrics") if isinstance(validation, dict) else None
+    return values if isinstance(values, dict) else {}
 
 
 def _spans_text(spans: Sequence[tuple[int, int]]) -> str:

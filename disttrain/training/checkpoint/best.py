@@ -62,13 +62,14 @@ class Best:
 
     def restore(self, found: Mapping[str, Any], metric: str | None) -> str:
         """Goes on from what an earlier start has ``found`` for its ``metric``. Returns a note if that does not count any more."""
-        if not found or (metric, found["direction"]) == (self.metric, self.direction):
+        direction = found.get("direction", assumed_direction(metric or ""))
+        if not found or (metric, direction) == (self.metric, self.direction):
             self.found = dict(found)
             return ""
         self.found = {}
         if not self.metric:
             return ""
         return (
-            f"best.safetensors has the weights with the {found['direction']} {metric}. From now on the {self.direction} "
+            f"best.safetensors has the weights with the {direction} {metric}. From now on the {self.direction} "
             f"{self.metric} counts, so its next value replaces that file"
         )

@@ -18,7 +18,8 @@ Worker W writes, for the owner alone::
     site/from/W/parts         ModelParts     the tensors of a model that the owner cannot build, until the run has ``parts``
     site/from/W/model/I       bytes          if a call asks for it: the first weights of a model that the owner cannot build
     site/from/W/model/layout  ModelLayout    the tensors in these weights, written after them
-    site/from/W/metrics/R     SiteMetrics    what its last validation has measured besides the loss
+    round/R/from/W/metrics    SiteMetrics    before a reply: what its latest validation has measured besides the loss
+    site/from/W/metrics/R     SiteMetrics    the same for the last call
 
 Record R closes the federated round R − 1, counted from 0. One more record collects the last validations, and has ``stop_at``.
 """
@@ -96,6 +97,8 @@ class ModelSpec(WireMessage):
         if offer.shapes != self.shapes:
             what = "trained parameters have other shapes or names"
             own = "the other sites' architecture, and freeze the same layers; comparing print(model) with theirs may help"
+            if "averaged only" in difference:
+                own += ". If only some sites' data change that tensor at first, the owner can name it under federated.moving"
         else:
             what = "frozen weights differ"
             own = "the other sites' pretrained weights. The owner can name a site's own buffers under federated.personal"
@@ -120,6 +123,11 @@ class SiteMetrics(WireMessage):
 
 def own_folder(worker: int) -> str:
     return f"site/from/{worker}/"
+
+
+def name_of_metrics(worker: int, round: int, is_last: bool) -> str:
+    """Returns the name of a worker's ``SiteMetrics``. All but the last are deleted with their round."""
+    return f"{own_folder(worker)}metrics/{round}" if is_last else f"round/{round}/from/{worker}/metrics"
 
 
 class Call(WireMessage):

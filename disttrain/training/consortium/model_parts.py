@@ -32,6 +32,8 @@ def _of_entries(own: Sequence[TensorEntry], runs: Sequence[TensorEntry], treatme
             return f"{here.name} comes before {there.name} here, and after it in the run"
         if here.shape != there.shape:
             return f"{here.name} has the shape {list(here.shape)} here, and {list(there.shape)} in the run"
+        if here.integer != there.integer:
+            return f"{here.name} is of {here.integer or 'floats'} here, and of {there.integer or 'floats'} in the run"
         if here.role != there.role:
             return f"{here.name} belongs to another kind of layer here than in the run"
     return ""

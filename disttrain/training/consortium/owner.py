@@ -12,7 +12,7 @@ import socket
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from torch import Tensor
 
@@ -40,6 +40,7 @@ from disttrain.training.consortium.messages import (
     SiteMetrics,
     digest_of,
     folder_of,
+    name_of_metrics,
     upload,
 )
 from disttrain.training.consortium.open_round import CallPolicy, OpenRound, present
@@ -125,7 +126,7 @@ class Owner:
             self._section = self._section.for_own_code()
             self._config = self._config.model_copy(update={"federated": self._section})
             if version is None and (path := self._config.training.initial_weights) is not None:
-                first = initial_model(path, layout)
+                first = initial_model(path, layout, first)
         self._kept_model = KeptModel(self._folder.weights, model.file)
         with users_mistakes("federated.server_optimizer: "):
             self._server = server = Server(self._config, layout, first)
@@ -234,10 +235,9 @@ class Owner:
         arrived = round.run()
         heads = {worker: head for worker, (head, _) in arrived.items()}
         answers = {worker: self._format.decode(payload) for worker, (_, payload) in arrived.items()}
-        self._note_validations(heads, answers)
+        self._note_validations(heads, answers, is_last)
         self._run_writer.log(server.round, server.loss, server.totals, server.validation())
         if is_last:
-            self._note_metrics(heads, previous.number + 1)
             loss = statistics.median_low([each["loss"] for each in server.current_validations] or [server.loss])
             if server.losses.is_far_too_high(loss):
                 self._end_as_diverged(loss)
@@ -274,7 +274,9 @@ class Owner:
             on_notices=self._serve_snapshots,
         )
 
-    def _note_validations(self, heads: Mapping[int, Contribution], answers: Mapping[int, SiteReply | None]) -> None:
+    def _note_validations(
+        self, heads: Mapping[int, Contribution], answers: Mapping[int, SiteReply | None], is_last: bool
+    ) -> None:
         for worker, head in heads.items():
             validation, answer = head.progress.validation, answers[worker]
             if (
@@ -290,15 +292,20 @@ class Owner:
                     "samples": validation.samples,
                     "accuracy": answer.accuracy,
                 }
-                self._server.validations[self._site_list.client_of(worker)] = own
+                self._note_validation(worker, own, is_last)
         if self._server.round == 0:
             self._server.losses.first = max((each["loss"] for each in self._server.current_validations), default=None)
 
-    def _note_metrics(self, workers: Iterable[int], round: int) -> None:
-        for worker in workers:
-            validation = self._server.validations.get(self._site_list.client_of(worker))
-            if validation is not None and (metrics := self._site_list.read(SiteMetrics, worker, f"metrics/{round}")):
-                validation["metrics"] = metrics.values
+    def _note_validation(self, worker: int, validation: dict[str, Any], is_last: bool) -> None:
+        """Keeps a worker's validation, with its further metrics. Replies repeat a validation until the next one is made."""
+        client = self._site_list.client_of(worker)
+        known = self._server.validations.get(client, {})
+        if not is_last and all(known.get(key) == validation[key] for key in ("step", "loss", "samples")):
+            return
+        name = name_of_metrics(worker, self._server.round + 1, is_last)
+        if metrics := self._site_list.read_object(SiteMetrics, name):
+            validation["metrics"] = {name: value for name, value in metrics.values.items() if name != "loss"}
+        self._server.validations[client] = validation
 
     def _step(self, answers: Mapping[int, SiteReply | None], asked: Sequence[int]) -> dict[int, str]:
         """Makes the server's step. Returns the workers whose replies do not count, with the reason."""

@@ -22,11 +22,11 @@ from disttrain.training.config import RunConfig
 from disttrain.training.consortium.replies import SiteReply
 from disttrain.training.simulation.federated import MOST_FAILURES, local_lr
 from disttrain.training.simulation.in_process import Diverged
+from disttrain.training.simulation.site_data import mean_over_sites
+from disttrain.training.simulation.site_files import LARGEST_STATISTIC
 
 MALFORMED = "not in the run's format"
 IMPOSSIBLE_STATISTICS = "unsound in its running statistics"
-LARGEST_STATISTIC = 1e18
-"""Beyond this, a weighted sum in float32 could overflow."""
 GRADIENTS_LEEWAY = 1e6
 """The weights' norm says little about a gradient's, so the guards compare gradients only with each other."""
 
@@ -41,6 +41,12 @@ class ReportedData(NamedTuple):
 def has_fixed_weights(section: FederatedConfig) -> bool:
     """Returns whether the server sums the sites' states by their sizes. A new weight would not fit a site's share of that sum."""
     return section.weighting == "rows" and bool(section.algorithm.client_vectors)
+
+
+def _values_of(validation: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the loss and the other metrics of a site's validation. A reply has NaN in place of an accuracy that it lacks."""
+    accuracy = {"accuracy": validation["accuracy"]} if math.isfinite(validation["accuracy"]) else {}
+    return accuracy | dict(validation.get("metrics", {})) | {"loss": validation["loss"]}
 
 
 class _Delivered:
@@ -173,8 +179,14 @@ class Server(GivenCohortFederation):
     def _are_possible(self, statistics: Tensor) -> bool:
         """Sites may measure in unlike units, so their running statistics are not compared with each other."""
         assert self.layout is not None
-        variances = (each for name, each in views_of(self.layout.statistics, statistics).items() if name.endswith("running_var"))
-        return bool(statistics.abs().le(LARGEST_STATISTIC).all()) and all(each.ge(0).all() for each in variances)
+        if not statistics.abs().le(LARGEST_STATISTIC).all():
+            return False
+        entries = self.layout.statistics
+        tensors = views_of(entries, statistics)
+        variances = (tensors[each.name] for each in entries if each.name.endswith("running_var") and each.integer is None)
+        again = torch.cat([each.encoded(tensors[each.name], statistics.dtype) for each in entries])
+        has_valid_integers = torch.equal(again, statistics)
+        return has_valid_integers and all(each.ge(0).all() for each in variances)
 
     @property
     def current_validations(self) -> list[dict[str, Any]]:
@@ -183,11 +195,7 @@ class Server(GivenCohortFederation):
 
     def validation(self) -> dict[str, float]:
         """Returns the means of the current validations, weighted by their samples."""
-        if not (validations := self.current_validations):
-            return {}
-        total = sum(each["samples"] for each in validations)
-        means = {name: sum(each["samples"] * each[name] for each in validations) / total for name in ("loss", "accuracy")}
-        return {f"validation_{name}": mean for name, mean in means.items() if math.isfinite(mean)}
+        return mean_over_sites([(each["samples"], _values_of(each)) for each in self.current_validations])
 
     def saved(self) -> tuple[Vectors, dict[str, Any]]:
         vectors, _, counts = self.state()

@@ -31,6 +31,7 @@ from disttrain.training.consortium.messages import (
     Call,
     SiteMetrics,
     digest_of,
+    name_of_metrics,
     own_folder,
     put,
     put_if_it_fits,
@@ -44,7 +45,7 @@ from disttrain.training.consortium.site_list import DISAGREE, offers_in
 from disttrain.training.consortium.states import States, StateVersion
 from disttrain.training.simulation.federated import local_lr
 from disttrain.training.simulation.own_data import OwnDataProblem
-from disttrain.training.simulation.site_files import notes_on
+from disttrain.training.simulation.site_files import listed, notes_on
 from disttrain.training.simulation.site_model import SiteModel
 
 STOPPED_EARLY = "the run was stopped without a result"
@@ -86,6 +87,7 @@ class FederatedSite:
         self._data_check = OwnDataCheck(folder.checkpoints, self._section, self._data, site_model.is_private)
         self._totals, self._loss = self._run_writer.last_totals, math.nan
         self._measured: tuple[int, dict[str, float]] | None = None
+        self._unsent: set[str] = set()  # the metrics of which the site has said that the owner does not get them
         self.has_the_result = False
 
     def run(self, run_state: RunState, worker: int, also_alone: bool = False) -> bool:
@@ -302,8 +304,7 @@ class FederatedSite:
             rounds, measured = self._measured
             validation = Validation(step=rounds, samples=self._data.validation_size, loss=measured["loss"])
             answer = answer._replace(accuracy=measured.get("accuracy", math.nan))
-            if call.is_last:
-                self._send_metrics(call, measured)
+            self._send_metrics(call, measured)
         payload, tokens = self._format.encode(answer), int(answer.ledger.evaluations) * self._model.units_per_sample
         progress = Progress(tokens=tokens, loss=loss, validation=validation)  # JSON has null for what is not finite
         head = Contribution(worker=self._worker, step=call.step, size=len(payload), progress=progress).head()
@@ -314,11 +315,17 @@ class FederatedSite:
         return self._run_state.newest.number >= call.round or self._run_state.is_over
 
     def _send_metrics(self, call: Call, measured: dict[str, float]) -> None:
-        names = [
-            name for name in measured if name != "loss" and math.isfinite(measured[name]) and re.fullmatch(METRIC_NAME, name)
-        ]
-        metrics = SiteMetrics(values={name: measured[name] for name in names[:MOST_METRICS]})
-        put(self._connection, f"{own_folder(self._worker)}metrics/{call.round}", metrics.encode(), lambda: self._has_closed(call))
+        """Stores the metrics besides the loss. Validation has already warned of those that are not finite."""
+        finite = [name for name in measured if name != "loss" and math.isfinite(measured[name])]
+        names = [name for name in finite if re.fullmatch(METRIC_NAME, name)][:MOST_METRICS]
+        if unsent := [name for name in finite if name not in names and name not in self._unsent]:
+            self._unsent.update(unsent)
+            logger.warning(f"only this site records {listed(unsent)}: the owner gets at most {MOST_METRICS} metrics, whose names "
+                           "have at most 64 ASCII letters, digits and signs of _./@-")  # fmt: skip
+        if names or call.is_last:
+            data = SiteMetrics(values={name: measured[name] for name in names}).encode()
+            padded = data + b" " * (-len(data) % private_metrics.PADDED_BYTES)
+            put(self._connection, name_of_metrics(self._worker, call.round, call.is_last), padded, lambda: self._has_closed(call))
 
     # --- records -----------------------------------------------------------------------------------------------------
 

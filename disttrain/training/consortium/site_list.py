@@ -41,9 +41,13 @@ class SiteList:
         self.names += sorted({self.name_of(worker) for worker in workers if worker not in self._misfits} - {*self.names})
 
     def read(self, kind: type[Message], worker: int, name: str) -> Message | None:
+        """Returns an object in a worker's own folder; None if it is missing or malformed."""
+        return self.read_object(kind, own_folder(worker) + name)
+
+    def read_object(self, kind: type[Message], name: str) -> Message | None:
         """Returns an object that a worker has written for the owner; None if it is missing or malformed."""
         with suppress(Damaged, Refused):
-            data = self._connection.get(own_folder(worker) + name, may_be_damaged=True)
+            data = self._connection.get(name, may_be_damaged=True)
             return None if data is None else kind.decode(data)
         return None
 

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from disttrain.core.errors import UserError
+from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.versions import CONFIG
 from disttrain.tasks.huggingface_files import is_name
@@ -111,6 +112,8 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     It imports the modules that the owner's config names, so the user must have approved them.
     """
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
+    if isinstance(section := tree.get("federated"), dict) and "moving" not in section:  # an owner of 0.3.0 has published it
+        tree = legacy("migrations").with_only_statistics(tree)
     fixed = [key for key in named if key not in SITES_OWN and (_is_in(key, FIXED) or key == "training")]
     if fixed:  # the section training has fixed keys too
         raise UserError(f"{fixed[0]} {OWNER_DECIDES}: leave it out")

@@ -175,10 +175,11 @@ class FederatedRun(InProcessRun):
         self._units_per_sample = self.corpus.task.units_per_sample
         clients = f"{config.partition.name}: {describe(parts, data, 'clients')}"
         self._announce_setup(self.corpus.description, clients, num_trainable(module), [len(part) for part in parts])
-        if running_statistics(module) or section.micro_batch_size or config.training.precision in ("bf16", "fp16"):
+        has_state = running_statistics(module) or section.moving
+        if has_state or section.micro_batch_size or config.training.precision in ("bf16", "fp16"):
             if _needs_many_modules(section):
                 raise UserError(f"federated: {MANY_MODULES} work neither with BatchNorm, nor with micro_batch_size, nor with "
-                                "training.precision: remove one of them")  # fmt: skip
+                                "training.precision, nor with moving: remove one of them")  # fmt: skip
             own = [CorpusData(self.corpus, self.objective, torch.from_numpy(part)) for part in parts]
             return self._one_after_another(SiteModel(module, own, config))
         rows = max(section.block_size, min(MOST_TOGETHER, TOGETHER_BYTES // (4 * num_trainable(module))))

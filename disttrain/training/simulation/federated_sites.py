@@ -18,7 +18,7 @@ from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.tasks.data import Corpus
 from disttrain.training.config import LoadedConfig
 from disttrain.training.simulation.federated import FederatedRun, site_paths
-from disttrain.training.simulation.site_data import CorpusData
+from disttrain.training.simulation.site_data import CorpusData, mean_over_sites
 from disttrain.training.simulation.site_files import WeightsFile
 from disttrain.training.simulation.site_model import SiteModel
 from disttrain.worlds.process.shutdown import StopRequest
@@ -87,8 +87,7 @@ class SitesRun(FederatedRun):
                 parts.append((data.validation_size, measured))
                 own = {"step": self.steps_made, "loss": measured["loss"], "samples": data.validation_size}
                 self._site_validation[client] = own | {"metrics": {name: measured[name] for name in measured if name != "loss"}}
-        total, names = sum(size for size, _ in parts), parts[0][1] if parts else ()
-        return {f"validation_{name}": sum(size * each[name] for size, each in parts) / total for name in names}
+        return mean_over_sites(parts)
 
     def result(self) -> nn.Module:
         """Returns the first site's model."""

@@ -1,7 +1,7 @@
 """Presents a module to a federated algorithm, for clients that it computes one after another.
 
 A real site and its simulation both use :class:`OwnDataProblem`, so they compute the same. The algorithm sees only the shared
-parameters. Running statistics and personal layers are added here, around it.
+parameters. Buffers, frozen weights that move, and personal layers are added here, around it.
 """
 
 from dataclasses import dataclass, replace

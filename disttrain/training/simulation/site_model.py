@@ -8,7 +8,7 @@ processes computes what one process does in n passes.
 import math
 import random as python_random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from operator import mul
 from typing import Any, TypeVar
@@ -20,13 +20,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.log import logger
 from disttrain.core.parameters import check_alike, gathered, is_sharded, reshard, shard_of, training_mode
 from disttrain.federated.model_layout import PERSONAL, STATISTICS, TensorEntry, views_of
 from disttrain.federated.vector_optimizer import VectorOptimizer
 from disttrain.training.config import RunConfig
 from disttrain.training.config.precision import Precision
 from disttrain.training.simulation.site_data import PIECE, SiteData
-from disttrain.training.simulation.site_files import layout_of, running_statistics, vectors_of
+from disttrain.training.simulation.site_files import vectors_of
+from disttrain.training.simulation.site_state import SiteState
 from disttrain.worlds.shards import placed_like
 from disttrain.worlds.site_group import SiteGroup
 from disttrain.worlds.world import CPU
@@ -57,6 +59,7 @@ class SiteModel:
     Attributes:
         layout: the tensors in the model's vectors.
         first: these vectors, as they were at the start.
+        state: the buffers and frozen weights that training changes.
         on_pass: is called before forward passes. Unless its argument is false, it may raise to end the work.
     """
 
@@ -84,14 +87,16 @@ class SiteModel:
         elif self.group.size > 1:
             for buffer in module.buffers():  # as DDP does when it is built
                 buffer.copy_(self.group.broadcast(buffer.contiguous()))
-        self._changing_buffers = self._try_the_loss()
-        statistics = running_statistics(module)
-        others = [name for name, each in self._changing_buffers.items() if each.is_floating_point() and name not in statistics]
-        self.layout = layout_of(module, self._section, others)
+        self._said: set[str] = set()
+        self._watching: Callable[[], AbstractContextManager[None]] = nullcontext
+        carries_all = data[0].is_users_own and self._section.moving is not None
+        roles = {"carries_all": carries_all, "is_shared": len(data) > 1, "is_private": self.is_private}
+        self.state = SiteState(module, self._section, self.group, self._try_the_loss, **roles)
+        self._watching = self.state.watching_a_pass
+        self.layout = self.state.layout
         self.first = vectors_of(module, self.layout)
         self.own_parameters = [each for each in self.layout.personal if each.role is not None]
         self._parameters = [*self.layout.shared, *self.own_parameters]
-        self._buffers = [*self.layout.statistics, *self.layout.personal[len(self.own_parameters) :]]
         if self._section.optimizer is not None:  # shows a mistake in it, and imports what torch's optimizers take seconds for
             with users_mistakes("federated.optimizer: "):
                 VectorOptimizer(self._section.optimizer, self.layout.shared, self.first["x"])
@@ -100,13 +105,6 @@ class SiteModel:
     def device(self) -> torch.device:
         """The device for vectors of the whole model. They would not fit beside a sharded one."""
         return CPU if self._is_sharded else self._device
-
-    @property
-    def constant_buffers(self) -> dict[str, Tensor]:
-        """The buffers that belong to the model's state, and that no round changes."""
-        stored, changing = self.module.state_dict(keep_vars=True), {*self._changing_buffers, *running_statistics(self.module)}
-        names = (name for name, _ in self.module.named_buffers() if name in stored and not name.endswith("num_batches_tracked"))
-        return {name: stored[name] for name in names if name not in changing}
 
     @property
     def description(self) -> str:
@@ -119,18 +117,12 @@ class SiteModel:
             return Precision("fp32")
         return config.training.precision_on(self._device)
 
-    def _try_the_loss(self) -> dict[str, Tensor]:
-        """Computes one gradient, and undoes what that does to the buffers. Returns the first values of those that it changed."""
-        stored = self.module.state_dict(keep_vars=True).keys()
-        before = {name: each.clone() for name, each in self.module.named_buffers() if name in stored}
+    def _try_the_loss(self) -> None:
+        """Computes one gradient, and drops it."""
         client, data = next((client, data) for client, data in enumerate(self.data) if data.size)
         self._backward(client, torch.arange(self._section.batch_size) % data.size, 0)
         self.module.zero_grad()
         reshard(self.module)
-        now = dict(self.module.named_buffers())
-        changed = {name: each for name, each in before.items() if self.group.any(not torch.equal(each, now[name]))}
-        self._put_buffers(changed)
-        return changed
 
     # --- the leader's commands ---------------------------------------------------------------------------------------
 
@@ -177,8 +169,8 @@ class SiteModel:
         return self.module
 
     def buffers(self) -> Tensor:
-        """Returns the running statistics, followed by the personal buffers, as the mean over the site's processes."""
-        return self._command(self._mean_buffers)
+        """Returns the vector ``statistics``, followed by the personal buffers. Checks that no other tensor has changed."""
+        return self._command(self._read_buffers)
 
     def gradient(self, client: int, samples: Tensor, key: int) -> tuple[Tensor, Tensor]:
         """Returns the loss of a batch, and the gradient of the shared and then the personal parameters, on :attr:`device`.
@@ -189,7 +181,13 @@ class SiteModel:
 
     def validate(self, client: int) -> dict[str, float]:
         """Measures the loaded model on all of a client's held-out samples; empty if it has none."""
-        return self._command(self._validate, client) if self.data[client].validation_size else {}
+        data = self.data[client]
+        measured = self._command(self._validate, client) if data.validation_size else {}
+        for warning in sorted(data.warnings):
+            if warning not in self._said:
+                self._said.add(warning)
+                logger.warning(warning)
+        return measured
 
     def sample_losses(self, client: int) -> Tensor:
         return self._command(self._sample_losses, client)
@@ -197,7 +195,7 @@ class SiteModel:
     def pieces(self, client: int, size: int) -> tuple[Tensor, ...]:
         """Divides the positions of so many samples into batches that fit into memory."""
         most = PIECE if self.data[client].has_small_samples else self._section.batch_size
-        if self._changing_buffers:  # BatchNorm would refuse a last batch of one sample
+        if self.state.found.buffers:  # BatchNorm would refuse a last batch of one sample
             return torch.arange(size).tensor_split(max(1, size // most))
         return torch.arange(size).split(most)
 
@@ -215,17 +213,11 @@ class SiteModel:
             shard_of(self._trained[name]).copy_(shard_of(placed_like(value, self._trained[name])))
 
     def _load_buffers(self, vector: Tensor) -> None:
-        """Also resets counters, such as BatchNorm's, so that a client does not depend on who was computed before it."""
-        self._put_buffers(self._changing_buffers | views_of(self._buffers, vector))
+        self.state.load(vector)
 
-    @torch.no_grad()
-    def _put_buffers(self, values: Mapping[str, Tensor]) -> None:
-        for name, value in values.items():
-            self.module.get_buffer(name).copy_(value)
-
-    def _mean_buffers(self) -> Tensor:
-        own = self._flat([self.module.get_buffer(each.name) for each in self._buffers]).cpu()
-        return self.group.sum(own) / self.group.size
+    def _read_buffers(self) -> Tensor:
+        self.state.check()
+        return self.state.read(self.layout.dtype)
 
     def _flat(self, tensors: list[Tensor]) -> Tensor:
         parts = [gathered(each.detach()).to(self.device, self.layout.dtype).flatten() for each in tensors]
@@ -235,13 +227,14 @@ class SiteModel:
         """In float16, a gradient that overflows is computed again with half the scale, so no step is skipped."""
         if self.precision.name != "fp16":
             return self._scaled_gradient(client, samples, key)
-        scale, buffers = self._scale, {name: self.module.get_buffer(name).clone() for name in self._changing_buffers}
+        scale = self._scale
+        undo = self.state.undoing()
         while not (found := self._scaled_gradient(client, samples, key))[1].isfinite().all():
             if self._scale <= 1:  # the scale was not the cause
                 self._scale = scale
                 break
             self._scale, self._good_steps = self._scale / 2, 0
-            self._put_buffers(buffers)
+            undo()
         self._good_steps += 1
         self._scale *= 2 if self._good_steps % STEPS_TO_GROW == 0 else 1
         return found
@@ -295,7 +288,7 @@ class SiteModel:
     def _forward(self, client: int, samples: Tensor, key: int) -> tuple[Tensor, float]:
         self._seed(key)
         compute = partial(self.data[client].loss, self.module, samples, self._device)
-        with self.precision.autocast(self._device.type):
+        with self._watching(), self.precision.autocast(self._device.type):
             found: tuple[Tensor, float] = compute() if self._ddp is None else self._ddp(compute)
         return found
 
@@ -318,7 +311,7 @@ class SiteModel:
 
         self._seed(0)
         with training_mode(self.module, False), self.precision.autocast(self._device.type):
-            return data.evaluate(self.module, batches(), self._device)
+            return data.evaluate(self.module, batches(), self._device, is_limited=most is not None)
 
     @torch.no_grad()
     def _sample_losses(self, client: int) -> Tensor:

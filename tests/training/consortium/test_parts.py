@@ -222,6 +222,14 @@ def test_a_site_that_hides_its_size_counts_as_one_of_the_mean_size_also_beside_a
     torch.testing.assert_close(server.x, torch.full((2,), 1 + 0.01 / 3))
 
 
+@pytest.mark.parametrize("piece", [0.5, 2.0**15, float("nan")])
+def test_pieces_that_are_no_integers_are_refused(piece):
+    server = server_of((TensorEntry(name="count", shape=(), integer="int32"),))
+    replies = {client: reply_of(delta=(0.01, 9), statistics=(value, 100)) for client, value in enumerate((piece, 3.0))}
+    assert server.take(replies, [0, 1]).keys() == {0}
+    assert server.model["statistics"].tolist() == [3, 3]
+
+
 @pytest.mark.parametrize("variance", [-5.0, 1e37, float("nan")])
 def test_running_statistics_that_no_data_could_have_are_refused(variance):
     server = server_of((TensorEntry(name="norm.running_var", shape=(2,)),))

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import sys
 from contextlib import chdir
 from functools import partial
 
@@ -23,6 +24,7 @@ federated: {clients: 3, rounds: 4, local_steps: 2, batch_size: 8}
 training: {validate_every: 2}
 recording: {report: false}
 """
+SHORT = ("federated.rounds=2", "federated.local_steps=3", "federated.batch_size=8")
 SIZES = dict(zip([*NAMES, "west"], (40, 13, 25, 20), strict=True))
 
 
@@ -72,8 +74,22 @@ def train(line, name, overrides=(), net=Net, loss=F.cross_entropy, **arguments):
     save_file(state, f"returned{os.environ.get('RANK', '')}.safetensors")
 
 
-def simulate(overrides, net=Net, loss=F.cross_entropy):
-    disttrain.federate(net(), loss, everybodys(), validation=everybodys(True), study="study.yaml", overrides=overrides)
+def simulate(overrides, net=Net, loss=F.cross_entropy, **arguments):
+    data = {"data": everybodys(), "validation": everybodys(True)}
+    disttrain.federate(net(), loss, study="study.yaml", overrides=overrides, **data, **arguments)
+
+
+def simulated(model, *overrides, loss=F.cross_entropy, data=None, **arguments):
+    """Simulates two short rounds in this process."""
+    given = {each.partition("=")[0] for each in overrides}
+    overrides = [*overrides, *(each for each in SHORT if each.partition("=")[0] not in given), "recording.report=false"]
+    return disttrain.federate(model, loss, everybodys() if data is None else data, overrides=overrides, **arguments)
+
+
+@pytest.fixture
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.excepthook", sys.excepthook)
 
 
 def _in(folder, program, faults):

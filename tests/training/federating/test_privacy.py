@@ -15,6 +15,7 @@ from disttrain.training.integrations.federating.private_model import PrivateSite
 from disttrain.training.integrations.federating.user_data import Samples, UserData, as_batch_loss
 from disttrain.worlds.site_group import SiteGroup
 from tests.training.consortium.study import NAMES, ended
+from tests.training.federating.models import Normalizing, Smoothing, Taught, taught
 from tests.training.federating.sites import Net, images_of, train
 
 PLAIN = partial(Net, has_norm=False, dropout=0.0)
@@ -93,6 +94,9 @@ def without_running_statistics():
     [
         ({"net": Net}, "replace BatchNorm"),
         ({"net": without_running_statistics}, "replace BatchNorm"),
+        ({"net": Taught, "loss": taught}, r"training changes teacher\.weight.* outside the noisy steps"),
+        ({"net": Normalizing}, "training changes shift.* outside the noisy steps"),
+        ({"net": Smoothing}, "training changes level outside the noisy steps"),
         ({"algorithm": {"name": "scaffold"}}, "fedavg and its variants"),
         ({"ordering": {"name": "curriculum"}}, "curriculum"),
         ({"epsilon": 1e-3}, "allows no 50 further steps"),
@@ -102,6 +106,14 @@ def without_running_statistics():
 def test_what_would_break_the_bound_is_refused(tmp_path, arguments, message):
     with pytest.raises(UserError, match=message), private_model(tmp_path, **arguments)[0].hooked():
         pass
+
+
+def test_weights_that_begin_to_move_end_a_private_site_before_its_reply(tmp_path):
+    model, _ = private_model(tmp_path, net=partial(Taught, waits=1), loss=taught)
+    with model.hooked():
+        model.gradient(0, torch.arange(8), 0)
+        with pytest.raises(UserError, match=r"training changes teacher\.weight.* outside the noisy steps"):
+            model.buffers()
 
 
 def train_privately(line):

@@ -4,7 +4,6 @@ import copy
 import json
 import random
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,6 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, WeightedRandomSampler
 
-import disttrain
 from disttrain.core import random as keyed
 from disttrain.core.errors import UserError
 from disttrain.federated import federated_algorithms
@@ -22,21 +20,9 @@ from disttrain.optim import optimizers
 from tests.fake_cuda import FakeCuda
 from tests.fake_machine import machine
 from tests.training.consortium.algorithms import BUILT_IN
-from tests.training.federating.sites import Net, everybodys, images_of, per_token
+from tests.training.federating.sites import Net, everybodys, images_of, in_a_folder as in_a_folder, per_token, simulated
 
-SHORT = ("federated.rounds=2", "federated.local_steps=3", "federated.batch_size=8")
-
-
-@pytest.fixture(autouse=True)
-def in_a_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.excepthook", sys.excepthook)
-
-
-def simulated(model, *overrides, loss=F.cross_entropy, data=None, **arguments):
-    given = {each.partition("=")[0] for each in overrides}
-    overrides = [*overrides, *(each for each in SHORT if each.partition("=")[0] not in given), "recording.report=false"]
-    return disttrain.federate(model, loss, everybodys() if data is None else data, overrides=overrides, **arguments)
+pytestmark = pytest.mark.usefixtures("in_a_folder")
 
 
 def by_hand(model, make_optimizer, personal=()):
@@ -54,10 +40,10 @@ def by_hand(model, make_optimizer, personal=()):
                 F.cross_entropy(model(inputs), targets).backward()
                 optimizer.step()
             states[client] = copy.deepcopy(model.state_dict())
-        shared = [name for name in states[0] if not name.startswith(personal) and "num_batches" not in name]
+        shared = [name for name in states[0] if not name.startswith(personal) and "num_batches" not in name]  # counts are equal
         mean = {name: sum(len(data) / total * state[name] for data, state in zip(sites, states, strict=True)) for name in shared}
         states = [state | mean for state in states]
-    return [{name: each for name, each in state.items() if "num_batches" not in name} for state in states]
+    return states
 
 
 @pytest.mark.parametrize(
@@ -69,7 +55,7 @@ def by_hand(model, make_optimizer, personal=()):
         ("cosmos", (), ()),
         ("adamw", ("federated.personal=[head.*]",), ("head",)),
         ("sgd", ("federated.personal=[blocks.0.1.*]",), ("blocks.0.1",)),
-        ("sgd", ("federated.buffers=local",), ("blocks.0.1.running",)),
+        ("sgd", ("federated.buffers=local",), ("blocks.0.1.running", "blocks.0.1.num")),
     ],
 )
 def test_it_is_fedavg_as_people_write_it(optimizer, settings, personal):
@@ -145,21 +131,6 @@ def test_on_a_gpu_it_computes_the_same(name):
         assert model.head.weight.is_cuda
         got = {name: each.cpu() for name, each in model.state_dict().items()}
     torch.testing.assert_close(got, dict(expected.state_dict()), atol=1e-3, rtol=1e-3)
-
-
-class Counting(nn.Linear):
-    def __init__(self):
-        super().__init__(16, 3)
-        self.register_buffer("seen", torch.zeros(()))
-
-    def forward(self, images):
-        self.seen += len(images) * self.training
-        return super().forward(images.flatten(1))
-
-
-def test_other_buffers_that_change_stay_at_their_site_and_the_run_says_so(capsys):
-    assert float(simulated(Counting()).seen) == 2 * 3 * 8
-    assert "each site keeps its own seen" in capsys.readouterr().out
 
 
 def test_the_script_keeps_its_generators_its_handlers_and_its_modes():

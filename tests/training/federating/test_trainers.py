@@ -29,14 +29,18 @@ def as_tensors(name):
     return [{key: torch.tensor(each) for key, each in row.items()} for row in rows_of(name)]
 
 
+def share_of_hits(evaluated):
+    labels = evaluated.label_ids[:, 1:]
+    return {"hits": (evaluated.predictions[:, :-1].argmax(-1) == labels)[labels >= 0].mean(), "rows": len(labels)}
+
+
 def train(line, name, kind):
     arguments = {"use_cpu": True, "per_device_train_batch_size": 3, "bf16": False, "report_to": []}
     if kind == "transformers":
         from transformers import Trainer, TrainingArguments
 
-        trainer = Trainer(
-            language_model(), TrainingArguments(**arguments), train_dataset=rows_of(name), eval_dataset=rows_of(name)
-        )
+        data = {"train_dataset": rows_of(name), "eval_dataset": rows_of(name)}
+        trainer = Trainer(language_model(), TrainingArguments(**arguments), compute_metrics=share_of_hits, **data)
     else:
         from datasets import Dataset
         from tokenizers import Tokenizer, models
@@ -70,11 +74,17 @@ def simulate(overrides):
     ],
 )
 def test_a_trainer_is_a_site_like_its_model_with_its_data(sites, kind, algorithm, processes):
-    owner = sites.own("federated.clients=2", f"federated.algorithm.name={algorithm}")
+    owner = sites.own("federated.clients=2", "federated.batch_size=9", f"federated.algorithm.name={algorithm}")
     east, north = (partial(train, sites.line_of(name), name, kind) for name in NAMES)
     programs = [*(sites.processes("east", east) if processes > 1 else [sites.run("east", east)]), sites.run("north", north)]
-    said, *_ = [ended(each, seconds=240) for each in (*programs, owner)]
+    said, *_, at_north, _ = [ended(each, seconds=240) for each in (*programs, owner)]
     assert "the Trainer's callbacks do not run" in said
+    assert "goes through its 7 samples about 10 times" in said
+    assert "goes through its" not in at_north
+    if kind == "transformers":
+        metrics = sites.summary("owner")["site_validation"]["1"]["metrics"]
+        assert metrics["rows"] == 8
+        assert 0 <= metrics["hits"] <= 1
     ended(sites.run("simulation", partial(simulate, sites.settings)))
     torch.testing.assert_close(sites.weights("owner"), sites.weights("simulation"))
     assert sites.summary("owner")["validation_loss"] == pytest.approx(sites.summary("simulation")["validation_loss"], rel=1e-5)

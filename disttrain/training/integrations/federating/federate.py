@@ -23,6 +23,7 @@ from disttrain.core.frozen_base import last_hash, running_hashes
 from disttrain.core.log import logger
 from disttrain.core.parameters import sharded_parts, training_mode
 from disttrain.driver.sharded.building import mesh_of, shard
+from disttrain.federated import FederatedConfig
 from disttrain.hub.store.joining import JoinLine
 from disttrain.recording.run_folder import RunFolder, unused_directory
 from disttrain.training.config import LoadedConfig, RunConfig, load_config
@@ -35,7 +36,9 @@ from disttrain.training.consortium.taking_part import OWN_LINE, SiteCode, take_p
 from disttrain.training.integrations.federating.private_model import PrivateSiteModel
 from disttrain.training.integrations.federating.trainer_parts import is_a_trainer, parts_of
 from disttrain.training.integrations.federating.user_data import Loss, Samples, UserData, as_batch_loss
+from disttrain.training.integrations.federating.user_metrics import Metrics, MetricsOfBatches, of_batches
 from disttrain.training.integrations.privacy import Privacy
+from disttrain.training.integrations.repeated_rows import warn_of_repeats
 from disttrain.training.simulation.federated import check
 from disttrain.training.simulation.federated_sites import SitesRun
 from disttrain.training.simulation.site_files import initial_model, is_among
@@ -54,6 +57,7 @@ def federate(
     data: Any = None,
     *,
     validation: Any = None,
+    metrics: Metrics | None = None,
     join: str | None = None,
     study: str | os.PathLike[str] | None = None,
     overrides: Sequence[str] = (),
@@ -81,6 +85,9 @@ def federate(
         data: a ``Dataset`` with a length, or a ``DataLoader``, whose ``batch_size`` only limits a forward pass. In a simulation,
             a list with one for each site, or a dict by the sites' names.
         validation: the held-out data, in the same form.
+        metrics: computes metrics over all of a site's held-out samples, such as AUROC. The loss's dict then has tensors with a
+            row for each sample, such as ``"scores"`` and ``"labels"``. ``metrics(values)`` gets them in a dict, joined over all
+            batches and on the CPU, and returns a dict of numbers. A Trainer brings its ``compute_metrics``.
         join: the line that ``disttrain invite`` has printed for this site, or env:NAME or @FILE that holds it.
         study: for a simulation, the owner's YAML file. Default: FedAvg among all sites.
         overrides: settings, such as ``training.precision=bf16``. A real site may give only those that are its own.
@@ -100,14 +107,17 @@ def federate(
             raise UserError("federate() keeps its vectors on the CPU, and moves model and batches itself: call "
                             'torch.set_default_device("cpu") before it')  # fmt: skip
         called: Any = model
+        if metrics is not None and validation is None and not is_a_trainer(model):
+            raise UserError("metrics= are computed on held-out data: give validation=, or remove them")
+        computed = None if metrics is None else of_batches(metrics)
         if is_a_trainer(model):
-            if not (loss is None and data is None and validation is None and privacy is None) or join is None:
+            if any(each is not None for each in (loss, data, validation, metrics, privacy)) or join is None:
                 raise UserError("a Trainer is one real site with its own loss and data: write federate(trainer, join=LINE)")
-            called, loss, data, validation, of_the_trainer = parts_of(model)
+            called, loss, data, validation, computed, of_the_trainer = parts_of(model)
             overrides = _with_defaults(overrides, of_the_trainer)
         if loss is None or data is None:
             raise UserError("federate() needs a loss and data: write federate(model, loss, data, join=LINE)")
-        code = _UsersCode(called, as_batch_loss(loss))
+        code = _UsersCode(called, as_batch_loss(loss), computed, is_a_trainer(model))
         with _as_it_was(code.module):
             if join is None:
                 if privacy is not None or alone:
@@ -128,7 +138,7 @@ def federate(
 class _UsersCode:
     """A model and its loss. ``module`` is the model without wrappers, whose names are the same at all sites."""
 
-    def __init__(self, model: Any, loss: Loss) -> None:
+    def __init__(self, model: Any, loss: Loss, metrics: MetricsOfBatches | None, is_of_a_trainer: bool) -> None:
         self._called = self.module = model
         while (inner := _inside(self.module)) is not None:
             self._called = self._called if hasattr(self.module, "_orig_mod") else inner  # a compiled wrapper stays in use
@@ -136,10 +146,12 @@ class _UsersCode:
         if not isinstance(self.module, nn.Module):
             raise UserError(f"federate() takes a module or a Trainer, not {type(model).__name__}")
         self._loss = loss
+        self._metrics = metrics
+        self._is_of_a_trainer = is_of_a_trainer
 
     def _site_data(self, data: Any, validation: Any, index: str = "") -> UserData:
         held_out = None if validation is None else Samples.of(validation, f"validation{index}")
-        return UserData(self._called, self._loss, Samples.of(data, f"data{index}"), held_out)
+        return UserData(self._called, self._loss, Samples.of(data, f"data{index}"), held_out, self._metrics)
 
     def _prepare(self, config: RunConfig, group: SiteGroup, device: torch.device, data: Sequence[UserData]) -> RunConfig:
         """Freezes, shards and moves the module. Returns the config with the limit that the loaders set for a pass."""
@@ -180,13 +192,15 @@ class _UsersCode:
             with users_mistakes():
                 config = self._prepare(config, group, device, [own])
             assert config.federated is not None
+            if self._is_of_a_trainer and group.is_leader:
+                _warn_of_repeats(config.federated, own.size)
             if privacy is None:
                 model = SiteModel(self.module, [own], config, group)
             else:
                 steps = (config.federated.rounds - rounds) * config.federated.local_steps
                 model = private = PrivateSiteModel(self.module, [own], config, group, privacy, steps)
                 hooks.enter_context(private.hooked())
-            frozen = self._frozen_hashes(model.constant_buffers, config.federated.personal)
+            frozen = _hashes_of(model.state.constants, config.federated.personal)
             offer = SiteOffer.of(None, model.layout.common.digest, last_hash(frozen))
             run_model = RunModel.of_own_code(offer, model.layout, model.first, type(self.module).__name__)
             return model, replace(run_model, frozen=frozen)
@@ -197,10 +211,6 @@ class _UsersCode:
         if privacy is not None:
             logger.info("privacy budget   %s", privacy)
         return ending.has_the_result
-
-    def _frozen_hashes(self, buffers: Mapping[str, torch.Tensor], personal: Sequence[str]) -> dict[str, str]:
-        frozen = {name: each for name, each in self.module.named_parameters() if not each.requires_grad}
-        return running_hashes({name: each for name, each in {**frozen, **buffers}.items() if not is_among(name, personal)})
 
     # --- a simulation ------------------------------------------------------------------------------------------------
 
@@ -214,7 +224,7 @@ class _UsersCode:
         group, device = start_site(launch.threads, launch.device, launch.backend, launch.interface, launch.timeout)
         model = SiteModel(self.module, sites, self._prepare(config, group, device, sites))
         if config.training.initial_weights is not None:
-            model.first |= initial_model(config.training.initial_weights, model.layout)
+            model.first |= initial_model(config.training.initial_weights, model.layout, model.first)
         for notice in loaded.notices:
             logger.info(f"note: {notice}")
         folder = RunFolder(Path(config.run.directory or unused_directory(str(config.run.name))))
@@ -235,6 +245,17 @@ class _UsersCode:
             )
         sites = [self._site_data(data[key], None if validation is None else validation[key], f"[{key!r}]") for key in keys]
         return [str(key) if isinstance(data, Mapping) else f"site {key}" for key in keys], sites
+
+
+def _warn_of_repeats(section: FederatedConfig, samples: int) -> None:
+    """Warns if the study, which replaces a Trainer's own epochs, makes very many of them at this site."""
+    rounds = section.rounds * section.cohort_size / section.clients
+    cure = "the study sets the run's length, and not the Trainer. Add data, or ask the owner for fewer rounds or local steps"
+    warn_of_repeats(rounds * section.local_steps * section.batch_size, samples, cure)
+
+
+def _hashes_of(constants: Mapping[str, torch.Tensor], personal: Sequence[str]) -> dict[str, str]:
+    return running_hashes({name: each for name, each in constants.items() if not is_among(name, personal)})
 
 
 def _inside(model: Any) -> Any:

@@ -44,7 +44,7 @@ class PrivateSiteModel(SiteModel):
             raise UserError(f"federate(privacy=...): {problem}")
         super().__init__(module, data, config, group)
         norms = ((name, each) for name, each in module.named_modules() if isinstance(each, _BatchNorm))
-        if leaks := [*(name for name, each in norms if each.training or each.running_mean is None), *self._changing_buffers]:
+        if leaks := [*(name for name, each in norms if each.training or each.running_mean is None), *self.state.found.buffers]:
             raise UserError(f"federate(privacy=...): {leaks[0]} follows the data without noise: "
                             "replace BatchNorm by GroupNorm, as opacus.validators.ModuleValidator.fix(model) does")  # fmt: skip
         if self.precision.name == "fp16":

@@ -1,9 +1,10 @@
 """A user's ``Dataset`` or ``DataLoader``, and their loss function, as the samples of a federated site."""
 
+import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 import torch.nn.functional as F
@@ -14,7 +15,16 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.base import UNSCORED
 from disttrain.training.integrations.federating.fingerprints import fingerprint_of
+from disttrain.training.integrations.federating.user_metrics import (
+    MOST_PASS_BYTES,
+    USE_METRICS,
+    MetricsOfBatches,
+    bytes_of_a_pass,
+    is_a_number,
+    on_the_host,
+)
 from disttrain.training.simulation.site_data import SiteData
+from disttrain.training.simulation.site_files import listed
 
 Loss = Callable[[Any, Any], Any]
 COUNT = "count"
@@ -63,6 +73,10 @@ def _check_sampler(loader: DataLoader[Any], what: str) -> None:
                         "its samples alike: give the loader a batch_size, and choose samples by a Subset")  # fmt: skip
 
 
+class _Means(dict[str, Any]):
+    """The numbers of a batch that are known to be means over its samples, so that batches of any size give the same."""
+
+
 def as_batch_loss(loss: Loss) -> Loss:
     """Returns a function of a model and a batch. A criterion of torch is applied to batches of inputs and targets."""
     if not callable(loss):
@@ -78,7 +92,7 @@ def as_batch_loss(loss: Loss) -> Loss:
             raise UserError("a loss of torch needs batches of two parts, inputs and targets: for others, write a function "
                             "loss(model, batch)")  # fmt: skip
         outputs, targets = model(batch[0]), batch[1]
-        measured = {"loss": (loss.to(targets.device) if isinstance(loss, nn.Module) else loss)(outputs, targets)}
+        measured = _Means(loss=(loss.to(targets.device) if isinstance(loss, nn.Module) else loss)(outputs, targets))
         if classifies and not targets.is_floating_point() and outputs.dim() > 1:
             scored = targets != getattr(loss, "ignore_index", UNSCORED)
             measured["accuracy"] = ((outputs.argmax(1) == targets) & scored).sum() / scored.sum()
@@ -89,38 +103,118 @@ def as_batch_loss(loss: Loss) -> Loss:
     return of_a_batch
 
 
+class _Returned(NamedTuple):
+    """The result of the user's loss for one batch."""
+
+    loss: Tensor
+    weight: float
+    """The number of samples or tokens over which the loss is the mean."""
+    numbers: dict[str, Any]
+    others: dict[str, Any]
+    """The entries that are no single numbers, such as each sample's score."""
+    are_means: bool
+
+
 class UserData(SiteData):
     """``loss`` is called with ``model``, which may be a compiled wrapper of the site's module."""
 
-    def __init__(self, model: nn.Module, loss: Loss, train: Samples, validation: Samples | None) -> None:
+    is_users_own = True
+
+    def __init__(
+        self, model: nn.Module, loss: Loss, train: Samples, validation: Samples | None, metrics: MetricsOfBatches | None = None
+    ) -> None:
         self._model, self._loss, self._train, self._validation = model, loss, train, validation
+        self._metrics = metrics
         self.size, self.validation_size = len(train.dataset), 0 if validation is None else len(validation.dataset)
         self.description = f"{self.size:,} samples, and {self.validation_size or 'none'} held out"
         self.batch_size = train.batch_size
+        self.warnings: set[str] = set()
+        self._obstacle: str | None = None  # why the held-out samples cannot make one pass; empty if they can
 
     def loss(self, module: nn.Module, samples: Tensor, device: torch.device) -> tuple[Tensor, float]:
-        measured, count = self._measured(self._train.batch(samples, device), len(samples))
-        if torch.is_grad_enabled() and not measured["loss"].requires_grad:
+        returned = self._measured(self._train.batch(samples, device), len(samples))
+        if torch.is_grad_enabled() and not returned.loss.requires_grad:
             raise UserError("the loss does not depend on a trained parameter: compute it from the model that it is given, "
                             "without .item(), .detach() or torch.no_grad()")  # fmt: skip
-        return measured["loss"], count
+        if self._validation is None and not returned.are_means and (names := [*returned.numbers, *returned.others]):
+            self.warnings.add(f"{listed(names)} of the loss's dict cannot be recorded without held-out data: give validation=")
+        return returned.loss, returned.weight
 
-    def evaluate(self, module: nn.Module, batches: Iterable[Tensor], device: torch.device) -> dict[str, float]:
+    def evaluate(self, module: nn.Module, batches: Iterable[Tensor], device: torch.device, is_limited: bool) -> dict[str, float]:
+        """The loss is always the mean over the batches, because some losses depend on their batch's size."""
         assert self._validation is not None
         sums, counts = defaultdict[str, float](float), defaultdict[str, float](float)
+        pieces: list[Tensor] = []
+        collected: list[dict[str, Any]] = []
+        are_means = True
         for samples in batches:
-            measured, count = self._measured(self._validation.batch(samples, device), len(samples))
-            for name, value in measured.items() if count else ():  # the mean of nothing is NaN
+            returned = self._measured(self._validation.batch(samples, device), len(samples))
+            pieces.append(samples)
+            are_means &= returned.are_means
+            if self._metrics is not None:
+                collected.append(on_the_host(returned.others))
+            elif returned.others:
+                self.warnings.add(f"the loss's dict has no single number under {listed(list(returned.others))}, so that is not "
+                                  "recorded: return one, or make metrics of the values by federate(metrics=...)")  # fmt: skip
+            count = returned.weight
+            for name, value in (returned.numbers | {"loss": returned.loss}).items() if count else ():  # a mean of nothing is NaN
                 weight = count if name == "loss" or isinstance(count, int) else len(samples)  # weights of classes are the loss's
                 sums[name] += weight * float(value)
                 counts[name] += weight
-        return {name: total / counts[name] for name, total in sums.items()}
+        if not sums:
+            self.warnings.add('the loss has a "count" of 0 for all held-out samples, so nothing is validated: hold out others')
+            return {}
+        measured = {name: total / counts[name] for name, total in sums.items()}
+        if len(pieces) > 1 and not are_means and (names := [name for name in measured if name != "loss"]):
+            measured |= self._in_one_pass(names, pieces[0], device, is_limited)
+        if self._metrics is not None:
+            measured |= self._checked(self._metrics(collected), measured)
+        if undefined := [name for name, value in measured.items() if name != "loss" and not math.isfinite(value)]:
+            self.warnings.add(f"a site's held-out samples give no finite {listed(undefined)}, so the mean over the sites leaves "
+                              "that site out")  # fmt: skip
+        return measured
+
+    def _in_one_pass(self, names: Sequence[str], piece: Tensor, device: torch.device, is_limited: bool) -> dict[str, float]:
+        """Returns the loss's numbers for all held-out samples as one batch. If that cannot be, it warns and returns none."""
+        assert self._validation is not None
+        if self._obstacle is None:
+            limit = "federated.micro_batch_size, or the loader's batch size, limits a pass"
+            self._obstacle = limit if is_limited else self._obstacle_to_one_pass(piece, device)
+        if not self._obstacle:
+            try:
+                everything = self._validation.batch(torch.arange(self.validation_size, device="cpu"), device)
+                numbers = self._measured(everything, self.validation_size).numbers
+                return {name: float(value) for name, value in numbers.items()}
+            except (RuntimeError, ValueError) as error:  # such as a lack of memory, or samples that cannot be stacked
+                self._obstacle = f"one pass over all held-out samples has failed with {type(error).__name__}"
+        self.warnings.add(f"validation records the mean over batches of {listed(names)}, because {self._obstacle}. That is right "
+                          f"for an accuracy, and wrong for F1 or AUROC: for such, {USE_METRICS}")  # fmt: skip
+        return {}
+
+    def _obstacle_to_one_pass(self, piece: Tensor, device: torch.device) -> str:
+        assert self._validation is not None
+        batch = self._validation.batch(piece, device)
+        num_bytes = bytes_of_a_pass(self._model, batch, lambda: self._measured(batch, len(piece)))
+        if num_bytes is None:
+            return "a compiled model hides how much memory one pass over all held-out samples needs"
+        if num_bytes / len(piece) * self.validation_size > MOST_PASS_BYTES:
+            return "one pass over all held-out samples might not fit into memory"
+        return ""
+
+    def _checked(self, computed: object, measured: Mapping[str, float]) -> dict[str, float]:
+        """Returns the numbers that the user's ``metrics`` have ``computed``. None of them may replace one of the loss's."""
+        if not isinstance(computed, Mapping):
+            raise UserError(f'metrics must return a dict of numbers, such as {{"f1": f1}}, not {type(computed).__name__}')
+        if twice := [str(name) for name in computed if str(name) in measured]:
+            raise UserError(f"both the loss and the metrics return {listed(twice)}: rename one")
+        if others := [str(name) for name, value in computed.items() if not is_a_number(value)]:
+            self.warnings.add(f"the metrics have no single number under {listed(others)}, so that is not recorded: return one")
+        return {str(name): float(value) for name, value in computed.items() if is_a_number(value)}
 
     def fingerprint(self) -> str:
         return fingerprint_of(self._train.dataset)
 
-    def _measured(self, batch: Any, size: int) -> tuple[dict[str, Any], float]:
-        """Returns the loss and any other numbers that its function has returned, and the count by which they are weighted."""
+    def _measured(self, batch: Any, size: int) -> _Returned:
         try:
             returned = self._loss(self._model, batch)
         except (TypeError, AttributeError) as error:
@@ -136,14 +230,16 @@ class UserData(SiteData):
             )
             raise UserError(f'the loss must be a tensor with one number, or a dict with one under "loss"; got {got}. Return the '
                             "mean over the batch, as by .mean()")  # fmt: skip
-        is_of_transformers = hasattr(returned, "to_tuple")  # its other entries, such as the logits, are no metrics
-        numbers = {} if is_of_transformers else {str(name): each for name, each in everything.items() if _is_a_number(each)}
-        count = scored_tokens(self._model, batch, size) if is_of_transformers else numbers.pop(COUNT, size)
-        return numbers | {"loss": loss.reshape(())}, count.item() if isinstance(count, Tensor) else count
-
-
-def _is_a_number(value: object) -> bool:
-    return value.dim() == 0 if isinstance(value, Tensor) else isinstance(value, int | float)
+        if hasattr(returned, "to_tuple"):  # the output of transformers, whose other entries, such as the logits, are no metrics
+            return _Returned(loss.reshape(()), scored_tokens(self._model, batch, size), {}, {}, True)
+        count = everything.get(COUNT, size)
+        if not is_a_number(count) and getattr(count, "shape", None) != (1,):
+            raise UserError(f'the loss\'s "count" must be one number, such as mask.sum(); got {type(count).__name__}')
+        further = {str(name): each for name, each in everything.items() if name not in ("loss", COUNT)}
+        numbers = {name: each for name, each in further.items() if is_a_number(each)}
+        others = {name: each for name, each in further.items() if name not in numbers}
+        weight = count.item() if hasattr(count, "item") else count
+        return _Returned(loss.reshape(()), weight, numbers, others, isinstance(returned, _Means))
 
 
 def scored_tokens(model: Any, batch: Any, size: int) -> int:
