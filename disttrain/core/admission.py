@@ -27,20 +27,31 @@ REAL_DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 COMPLEX_DTYPES = (torch.complex128, torch.complex64, torch.complex32)
 
 
-def admit(module: nn.Module, ignored: Collection[str] = (), will_be_sharded: bool = False) -> None:
-    """Raises a UserError, with a name and a fix, unless all trained parameters are allowed. The ``ignored`` are not checked."""
+def admit(
+    module: nn.Module, ignored: Collection[str] = (), will_be_sharded: bool = False, keeps_its_memory: bool = False
+) -> None:
+    """Raises a UserError, with a name and a fix, unless all trained parameters are allowed. The ``ignored`` are not checked.
+
+    A federated site's module ``keeps_its_memory``, so there a trained parameter may have views that are not trained.
+    """
     trained = {name: each for name, each in module.named_parameters() if each.requires_grad and name not in ignored}
-    admit_parameters(module, trained, will_be_sharded)
+    _admit_each(trained, will_be_sharded or bool(sharded_parts(module)))
+    if keeps_its_memory:
+        _refuse_shared_memory(trained, trained.keys())
+    else:
+        _refuse_views(module, trained)
 
 
-def admit_parameters(module: nn.Module, trained: Mapping[str, Tensor], will_be_sharded: bool = False) -> None:
-    """Like :func:`admit`, for some ``trained`` parameters, which may also be outside the module."""
-    may_be_sharded = will_be_sharded or bool(sharded_parts(module))
+def admit_more(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
+    """Like :func:`admit`, for parameters that a loop begins to train later. They may also be outside the module."""
+    _admit_each(trained, may_be_sharded=False)
+    _refuse_views(module, trained)
+
+
+def _admit_each(trained: Mapping[str, Tensor], may_be_sharded: bool) -> None:
     for name, tensor in trained.items():
         if obstacle := _obstacle(tensor, may_be_sharded):
             raise UserError(f"the trained parameter {name} {obstacle}")
-    _refuse_shared_memory({**dict(module.named_parameters()), **dict(module.named_buffers()), **trained}, trained.keys())
-    _refuse_kept_views(module, trained)
 
 
 def _obstacle(tensor: Tensor, may_be_sharded: bool) -> str:
@@ -97,6 +108,11 @@ class _Span(NamedTuple):
     start: int
     stop: int
     name: str
+
+
+def _refuse_views(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
+    _refuse_shared_memory({**dict(module.named_parameters()), **dict(module.named_buffers()), **trained}, trained.keys())
+    _refuse_kept_views(module, trained)
 
 
 def _refuse_shared_memory(tensors: Mapping[str, Tensor], trained: Collection[str]) -> None:

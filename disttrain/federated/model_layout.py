@@ -18,6 +18,7 @@ import torch
 from pydantic import Field, NonNegativeInt, model_validator
 from torch import Tensor
 
+from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.hub.protocol.messages import WireMessage
 from disttrain.optim.base import Role
 
@@ -32,6 +33,8 @@ class TensorEntry(WireMessage):
     """How an optimizer treats a parameter. A buffer has none."""
     integer: IntegerName | None = None
     """The dtype of a tensor that is not of floats."""
+    is_complex: bool = False
+    """Whether the model has a complex tensor, of which ``shape`` and the vectors have the pairs of reals."""
     is_saved: bool = True
     """Whether files of weights have the tensor. They lack a non-persistent buffer."""
 
@@ -56,7 +59,7 @@ class TensorEntry(WireMessage):
     def encoded(self, tensor: Tensor, dtype: torch.dtype) -> Tensor:
         """Returns a tensor on the CPU as its part ``[size]`` of a vector."""
         if self.integer is None:
-            return tensor.to(dtype).flatten()
+            return as_reals(tensor).to(dtype).flatten()
         dense = torch.empty(self.numel, dtype=self._dtype, device="cpu").copy_(tensor.flatten())
         return dense.view(self._piece_dtype).to(dtype)
 
@@ -126,12 +129,14 @@ class ModelLayout(WireMessage):
         """Returns the tensors in those of the model's vectors that are given, as a file of weights has them."""
         given = [views_of(entries, vectors[name]) for name, entries in self.entries.items() if name in vectors]
         unsaved = {each.name for each in self.personal if not each.is_saved}
-        return {name: tensor for tensors in given for name, tensor in tensors.items() if name not in unsaved}
+        saved = {name: tensor for tensors in given for name, tensor in tensors.items() if name not in unsaved}
+        pairs = [each.name for entries in self.entries.values() for each in entries if each.is_complex and each.name in saved]
+        return saved | {name: torch.view_as_complex(saved[name].clone()) for name in pairs}  # a clone begins at an even place
 
     def vectors(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns new vectors on the CPU. Raises a ValueError if a tensor is missing, or has another shape."""
         for each in (each for entries in self.entries.values() for each in entries):
-            if each.name not in tensors or tensors[each.name].shape != each.shape:
+            if each.name not in tensors or shape_as_reals(tensors[each.name]) != each.shape:
                 raise ValueError(f"they are of another model, because they lack {each.name} of the shape {list(each.shape)}")
         return {
             name: torch.cat([each.encoded(tensors[each.name].detach().cpu(), self.dtype) for each in entries])

@@ -120,3 +120,18 @@ def refusals_of_run(directory):
 def test_run_refuses_the_same(launched, tmp_path):
     for words, message in launched(2, refusals_of_run, tmp_path)[0].items():
         assert words in message
+
+
+def test_federate_refuses_the_same_but_for_views_that_are_not_trained(tmp_path):
+    def federated(module):
+        settings = ["federated.rounds=1", "federated.batch_size=1", f"run.directory={tmp_path}"]
+        disttrain.federate(module, lambda model, x: model(x).square().mean(), [[torch.ones(4)]] * 2, overrides=settings)
+
+    for words in ("odd is a TwoTensor", "odd.weight has no shape yet", "odd shares its memory with weight"):
+        with pytest.raises(UserError, match=words):
+            federated(REFUSED[words]())
+    module = with_a_buffer_as_view()
+    before = module.first_row.clone()
+    federated(module)
+    assert torch.equal(module.first_row, module.weight[0])
+    assert not torch.equal(module.first_row, before)

@@ -155,3 +155,17 @@ def test_a_complex_vector_of_an_earlier_release_is_converted():
 
 def test_adamw_by_config_has_the_groups_that_earlier_checkpoints_have():
     assert [group["role"] for group in AdamWConfig().build(Spectral(True)).param_groups] == ["bias", "other", "matrix"]
+
+
+def test_federate_trains_them_as_real_pairs(tmp_path):
+    found = []
+    for is_complex in (False, True):
+        module, folder = Spectral(is_complex), tmp_path / str(is_complex)
+        settings = ["federated.rounds=2", "federated.batch_size=2", f"run.directory={folder}"]
+        disttrain.federate(module, lambda model, seeds: model(int(seeds[0])), [[0, 1], [2, 3]], overrides=settings)
+        exported = Spectral(is_complex)
+        load_weights(exported, folder / "model.safetensors")
+        assert torch.equal(flat(exported), flat(module))
+        found.append(flat(module))
+    assert torch.equal(*found)
+    assert (found[0] != flat(Spectral(False))).all()

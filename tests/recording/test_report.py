@@ -359,9 +359,9 @@ def test_the_bytes_of_a_run_have_ddps_beside_them():
 
 
 def test_the_table_of_sites_has_their_scores():
-    sites = {"0": {"loss": 0.5, "accuracy": 0.9}, "1": {"loss": 0.25, "metrics": {"accuracy": 0.75, "f1": 0.5}}}
+    sites = {"0": {"loss": 0.5, "metrics": {"accuracy": 0.9}}, "1": {"loss": 0.25, "metrics": {"accuracy": 0.75, "f1": 0.5}}}
     assert site_table(reading.RunRecord("study", [], {"site_validation": sites})) == [
-        ("Site", "Validation loss", "Accuracy", "F1"),
-        ("worker 0", "0.5000", "90.0%", "–"),
-        ("worker 1", "0.2500", "75.0%", "0.5"),
+        ("Site", "Validation loss", "accuracy", "f1"),
+        ("worker 0", "0.5000", "0.9", "–"),
+        ("worker 1", "0.2500", "0.75", "0.5"),
     ]

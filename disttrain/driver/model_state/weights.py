@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.core.admission import admit_parameters
+from disttrain.core.admission import admit_more
 from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
@@ -311,7 +311,7 @@ class TrainedWeights:
             self._take_result()
         named = self._named()
         new = {name: p for name, p in named.items() if is_trained(p) and not self._has(p)}
-        admit_parameters(self._module, new)
+        admit_more(self._module, new)
         if self._strategy.lockstep:
             make_equal({name: parameter.detach() for name, parameter in new.items()}, self._world, what="new parameters")
         self._lay_out(new.keys())

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.complex_pairs import as_reals
 from disttrain.core.parameters import shard_of
 
 CHUNK = 2**20
@@ -52,9 +53,7 @@ class Checksums:
             tensor = tensor.detach().coalesce().values()
         if not is_plain(tensor):
             return 0
-        values = shard_of(tensor).resolve_conj()
-        if values.is_complex():
-            values = torch.view_as_real(values)
+        values = as_reals(shard_of(tensor).resolve_conj())
         if values.device not in self._factors:
             self._factors[values.device] = self._factors[torch.device("cpu")].to(values.device)
         factors = self._factors[values.device]

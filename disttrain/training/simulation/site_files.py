@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError, did_you_mean, users_mistakes
 from disttrain.core.frozen_base import left_out, sha256_of_base
 from disttrain.core.log import logger
@@ -91,12 +93,10 @@ def layout_of(
         kept |= {name for name, _ in module.named_buffers() if name in changing}
     if trained.keys() <= kept:
         raise UserError("federated.personal has all trained parameters, so the sites would share nothing: name fewer")
-    if odd := [name for name, each in trained.items() if not each.is_floating_point()]:
-        raise UserError(f"{odd[0]} is not of a real floating-point dtype, which a federated run needs: freeze it")
 
     def entry(name: str, tensor: Tensor) -> TensorEntry:
-        shape = tuple(tensor.shape)
-        return TensorEntry(name=name, shape=shape, role=roles.get(name), integer=integers.get(name), is_saved=name not in unsaved)
+        kind: dict[str, Any] = {"integer": integers.get(name), "is_complex": tensor.is_complex()}
+        return TensorEntry(name=name, shape=shape_as_reals(tensor), role=roles.get(name), is_saved=name not in unsaved, **kind)
 
     def entries(tensors: Mapping[str, Tensor], are_kept: bool) -> tuple[TensorEntry, ...]:
         chosen = (entry(name, each) for name, each in tensors.items() if (name in kept) == are_kept)
@@ -106,7 +106,7 @@ def layout_of(
         shared=entries(trained, False),
         statistics=entries(changing, False),
         personal=entries(trained, True) + entries(changing, True),
-        dtype_name="float64" if any(each.dtype == torch.float64 for each in trained.values()) else "float32",
+        dtype_name="float64" if any(each.dtype.to_real() == torch.float64 for each in trained.values()) else "float32",
     )
 
 
@@ -120,15 +120,15 @@ def _check_patterns(key: str, patterns: Collection[str], names: Sequence[str], k
 def _integer_name(name: str, tensor: Tensor) -> Any:
     """Returns the dtype's name for an integer tensor, and None for floats. Raises a UserError if no vector can hold it."""
     dtype = str(tensor.dtype).removeprefix("torch.")
-    if not is_plain(tensor) or not (tensor.is_floating_point() or dtype in get_args(IntegerName)):
-        raise UserError(f"{name} changes in training, but a federated run can carry only dense tensors of real floats, integers "
+    if not is_plain(tensor) or not (is_averaged(tensor) or dtype in get_args(IntegerName)):
+        raise UserError(f"{name} changes in training, but a federated run can carry only dense tensors of floats, integers "
                         "or booleans: store it as one of these, or keep it constant")  # fmt: skip
-    return None if tensor.is_floating_point() else dtype
+    return None if is_averaged(tensor) else dtype
 
 
 def _can_be_averaged(tensor: Tensor) -> bool:
     """Returns False for a tensor that has a placeholder, such as the infinite first minimum of a quantizer's observer."""
-    return not tensor.is_floating_point() or bool(gathered(tensor.detach()).float().abs().le(LARGEST_STATISTIC).all())
+    return not is_averaged(tensor) or bool(as_reals(gathered(tensor.detach())).float().abs().le(LARGEST_STATISTIC).all())
 
 
 def notes_on(layout: ModelLayout) -> dict[str, str]:

@@ -19,6 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
+from disttrain.core.admission import admit
+from disttrain.core.complex_pairs import as_reals
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import check_alike, gathered, is_sharded, reshard, shard_of, training_mode
@@ -71,6 +73,7 @@ class SiteModel:
         self.module, self.data, self.group, self._section = module, data, group or SiteGroup(), config.federated
         self.on_pass: Callable[[bool], None] = lambda may_end: None
         reshard(module)
+        admit(module, keeps_its_memory=True)
         self._trained = {name: each for name, each in module.named_parameters() if each.requires_grad}
         with users_mistakes():
             check_alike(list(self._trained.items()), dtypes=False)
@@ -210,7 +213,7 @@ class SiteModel:
         assert vector is not None
         reshard(self.module)
         for name, value in views_of(self._parameters, vector).items():
-            shard_of(self._trained[name]).copy_(shard_of(placed_like(value, self._trained[name])))
+            as_reals(shard_of(self._trained[name])).copy_(shard_of(placed_like(value, self._trained[name])))
 
     def _load_buffers(self, vector: Tensor) -> None:
         self.state.load(vector)
@@ -220,7 +223,9 @@ class SiteModel:
         return self.state.read(self.layout.dtype)
 
     def _flat(self, tensors: list[Tensor]) -> Tensor:
-        parts = [gathered(each.detach()).to(self.device, self.layout.dtype).flatten() for each in tensors]
+        parts = [
+            as_reals(gathered(each.detach()).resolve_conj()).to(self.device, self.layout.dtype).flatten() for each in tensors
+        ]
         return torch.cat(parts) if parts else self.first["x"][:0]
 
     def _gradient(self, client: int, samples: Tensor, key: int) -> tuple[Tensor, Tensor]:

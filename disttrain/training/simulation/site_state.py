@@ -10,6 +10,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import gathered, reshard, shard_of
@@ -120,7 +122,7 @@ class SiteState:
             return
         live = self._live()
         for name, value in values.items():
-            shard_of(live[name]).copy_(shard_of(placed_like(value, live[name])))
+            as_reals(shard_of(live[name])).copy_(as_reals(shard_of(placed_like(value, live[name]))))
 
     def _live(self) -> dict[str, Tensor]:
         """Returns the module's untrained tensors as they are now, because a pass may have replaced some."""
@@ -128,7 +130,7 @@ class SiteState:
         live = untrained_tensors(self._module)
         for each in self.entries:
             now = live.get(each.name)
-            if now is None or now.shape != each.shape or now.is_floating_point() == (each.integer is not None):
+            if now is None or shape_as_reals(now) != each.shape or is_averaged(now) == (each.integer is not None):
                 raise UserError(f"{each.name} has changed its shape or its kind of dtype, so a federated run cannot carry it: "
                                 "let it keep both, or make it a plain attribute if it is a cache")  # fmt: skip
         return live
