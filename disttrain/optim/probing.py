@@ -49,7 +49,7 @@ def _without_effects(device: torch.device) -> Iterator[None]:
             torch.random.fork_rng([device] if device.type == "cuda" else []),
             torch.compiler.set_stance("force_eager"),
             warnings.catch_warnings(action="ignore"),
-            _WithoutCollectives(),
+            _WithoutCollectives(),  # type: ignore[no-untyped-call]
         ):
             yield
     finally:

@@ -137,7 +137,8 @@ class TrialSteps:
 
     def _changes_since_the_trial_step(self, weights: Named) -> Tensor:
         """Returns for each parameter with a trial step the sum of its absolute changes."""
-        steps, changes = self._steps(), []
+        steps = self._steps()
+        changes: list[Tensor] = []
         portion = max(LEAST_ENTRIES, self._strategy.layout.numel // PORTIONS)
         for names in in_batches(self._common, lambda name: weights[name].numel(), portion):
             expected = torch._foreach_mul([self._common[name] for name in names], 1)  # copies, in few launches

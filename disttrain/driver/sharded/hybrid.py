@@ -64,9 +64,9 @@ class HybridGradients(BackwardGradients):
             self._switch.keep_apart(not self._are_equal())
         super()._before_forward(block, arguments)
 
-    def _after_reduction(self, name: str) -> None:
+    def _after_reduction(self, parameter: Tensor) -> None:
         if self._switch.are_apart:
-            super()._after_reduction(name)
+            super()._after_reduction(parameter)
         else:
             self._is_averaged = self.has_left_a_step = True
 

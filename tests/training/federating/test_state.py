@@ -211,7 +211,7 @@ def test_writes_to_trained_parameters_and_unfrozen_layers_are_named(caplog):
     ("first", "change", "message"),
     [
         (torch.zeros(1), lambda old: torch.cat([old, old]), "odd has changed its shape"),
-        (torch.ones(1, dtype=torch.complex64), lambda old: 1j * old, "odd changes in training, but"),
+        (torch.eye(2).to_sparse(), lambda old: 2 * old, "odd changes in training, but"),
     ],
 )
 def test_a_buffer_that_no_vector_can_hold_is_refused(first, change, message):
@@ -220,6 +220,15 @@ def test_a_buffer_that_no_vector_can_hold_is_refused(first, change, message):
     module.register_forward_pre_hook(lambda *_: setattr(module, "odd", change(module.odd)))
     with pytest.raises(UserError, match=message):
         simulated(module)
+
+
+def test_a_complex_buffer_is_carried_with_its_imaginary_part():
+    module = Plain()
+    module.register_buffer("phase", torch.zeros(1, dtype=torch.complex64))
+    module.register_forward_pre_hook(lambda *_: setattr(module, "phase", module.phase + 1j * module.training))
+    simulated(module)
+    assert module.phase.real == 0
+    assert module.phase.imag > 1
 
 
 def test_a_pattern_that_names_no_untrained_tensor_is_refused():

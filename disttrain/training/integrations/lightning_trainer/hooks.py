@@ -126,7 +126,7 @@ class LightningHooks:
         tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
         hashes = self._request.tokenizer or tokenizer_metadata(tokenizer)
         request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=hashes)
-        steps_by_itself = type(pl_module).optimizer_step is not self._package.LightningModule.optimizer_step
+        steps_by_itself = type(pl_module).optimizer_step is not import_module(self._package).LightningModule.optimizer_step
         request = replace(request, is_a_known_loop=pl_module.automatic_optimization and not steps_by_itself)
         if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
             request = replace(request, samples=request.samples or len(data) or None)

@@ -25,7 +25,8 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import sharded_parts
 from disttrain.core.wrapping import replaced, wrap, wrapped
-from disttrain.optim import ImportedOptimizerConfig, MatrixOptimizer, OptimizerConfig
+from disttrain.optim import MatrixOptimizer, OptimizerConfig
+from disttrain.optim.torch_optimizers import ImportedOptimizerConfig
 from disttrain.strategies import DDPConfig
 from disttrain.training.integrations import worker_files
 from disttrain.training.integrations.attach import SHARDED, begin, connect
