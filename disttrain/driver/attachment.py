@@ -353,6 +353,7 @@ class Attachment(Stepping):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores this worker's :meth:`state_dict`, after the loop has loaded its checkpoint. A ValueError changes no weight."""
         state_dict = ATTACH_STATE.upgraded(state_dict, "the state", fresh=self.state_dict)
+        self._take_back_the_trial_step()  # the state has another one
         if state_dict["worker"] != self._worker():
             there, here = ("worker {} of {}".format(*each) for each in (state_dict["worker"], self._worker()))
             raise ValueError(f"the state is of {there}, this is {here}")

@@ -175,6 +175,8 @@ def _listed(entries: list[Any], entry: Any) -> Iterator[None]:
 
 
 def _call(formula: Callable[..., Sent], collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if torch.compiler.is_compiling() and not _counters:  # a watcher is not worth breaking a compiled model's graph
+        return collective(*args, **kwargs)
     caller = sys._getframe(1).f_globals.get("__name__", "")
     if getattr(_inside, "call", False):
         return collective(*args, **kwargs)

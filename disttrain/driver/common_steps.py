@@ -26,7 +26,7 @@ from disttrain.driver.collectives import watching
 from disttrain.worlds.world import InFlight, World
 
 
-class Move(IntEnum):
+class LoopMove(IntEnum):
     STEP = 0
     DROPPED_GRADIENTS = 1
     COLLECTIVE = 2
@@ -34,10 +34,10 @@ class Move(IntEnum):
 
 
 INSTEAD_OF_A_STEP = {
-    Move.STEP: "has called optimizer.step()",
-    Move.DROPPED_GRADIENTS: "has dropped its gradients",
-    Move.COLLECTIVE: "has gone on to a collective of the loop",
-    Move.END: "has ended",
+    LoopMove.STEP: "has called optimizer.step()",
+    LoopMove.DROPPED_GRADIENTS: "has dropped its gradients",
+    LoopMove.COLLECTIVE: "has gone on to a collective of the loop",
+    LoopMove.END: "has ended",
 }
 FIX = (
     "Under delay=1 the loop sees its worker's own gradient, and all workers must make the same steps: all-reduce what the loop "
@@ -74,7 +74,8 @@ class CommonSteps:
         self._steps = 0
         self._thread = threading.current_thread()
         self._watching = undo.enter_context(ExitStack())
-        self._watching.enter_context(watching(self._before_collective))
+        self._watches_collectives = False
+        self._watch_collectives(True)
         after_each_gradient(parameters, self._after_gradient, undo)
 
     def before_step(self, steps: int, waits_for_its_mean: bool) -> None:
@@ -82,36 +83,43 @@ class CommonSteps:
         self._steps = steps
         self._first = None
         self._mode_of_steps = self._module.training
-        self._tell(Move.STEP)
+        self._tell(LoopMove.STEP)
         self._compare(keep=0 if waits_for_its_mean else 1)
-        if not waits_for_its_mean:
-            self._watching.close()
+        self._watch_collectives(waits_for_its_mean)
 
     def before_the_end(self) -> None:
-        self._tell(Move.END)
+        self._tell(LoopMove.END)
         self._compare(keep=0)
+
+    def _watch_collectives(self, watches: bool) -> None:
+        """The steps wait for their own means again after the loop has begun to train more parameters."""
+        if watches and not self._watches_collectives:
+            self._watching.enter_context(watching(self._before_collective))
+        elif not watches:
+            self._watching.close()
+        self._watches_collectives = watches
 
     def _before_collective(self) -> None:
         """Those of other threads, such as a checkpoint's, have no place in the loop's order. On a GPU, backward has another."""
         if threading.current_thread() is self._thread and torch._C._current_graph_task_id() < 0:
-            self._tell(Move.COLLECTIVE)
+            self._tell(LoopMove.COLLECTIVE)
 
     def _after_gradient(self, parameter: Tensor) -> None:
         """A pass in another mode than the last step's is an evaluation, which a worker may make alone."""
         if self._module.training != self._mode_of_steps or not self._is_last_pass() or parameter.grad is None:
             return
         if self._first is not None and _was_dropped(self._first, passes_since=int(parameter is self._first.parameter)):
-            self._tell(Move.DROPPED_GRADIENTS)
+            self._tell(LoopMove.DROPPED_GRADIENTS)
             self._first = None
         if self._first is None or parameter is self._first.parameter:
             self._first = _Gradient(parameter, parameter.grad, shard_of(parameter.grad)._version)
 
-    def _tell(self, move: Move) -> None:
+    def _tell(self, move: LoopMove) -> None:
         self._unread.append(self._lane.start(self._lane.gather, torch.tensor([[move]], dtype=torch.uint8, device="cpu")))
 
     def _compare(self, keep: int) -> None:
         while len(self._unread) > keep:
-            moves = [Move(each) for each in self._unread.popleft().take().flatten().tolist()]
+            moves = [LoopMove(each) for each in self._unread.popleft().take().flatten().tolist()]
             if len(set(moves)) > 1:
                 one, other = moves.index(max(moves)), moves.index(min(moves))
                 raise UserError(

@@ -39,7 +39,7 @@ WRITTEN_FROM_THE_START = (
 WRITTEN_LATE = (
     "the loop has written {name} between a step's first forward pass and optimizer.step(). With the delay, the weights then have "
     "each worker's own trial step, so the workers could not agree on the result: write weights after optimizer.step(), or take "
-    "a strategy without the delay, such as quantized"
+    "a strategy without the delay, such as quantized. A validation counts as such a pass, unless it runs under torch.no_grad()"
 )
 
 
@@ -60,6 +60,7 @@ class TrialSteps:
         self.written: set[str] = set()
         self._marks: dict[str, tuple[int, int]] = {}
         self._changes: tuple[list[str], Tensor] | None = None  # until check_writes() reads them
+        self._written_in_place: list[str] = []
         self._are_steps_zero = False
         self._watch_passes_of([module])
         take_back = UncopiedHook(lambda *_: self.take_back())  # a forward pass may have had no step
@@ -126,7 +127,10 @@ class TrialSteps:
             return
         weights = self._weights()
         self._changes = list(self._common), self._changes_since_the_trial_step(weights)
-        if not self._are_steps_zero:
+        if self._are_steps_zero:  # the step is about to put moved parameters back at their addresses
+            marks = self._marks_of_writes()
+            self._written_in_place = [name for name in self._common if _is_written_in_place(self._marks[name], marks[name])]
+        else:
             torch._foreach_copy_([weights[name] for name in self._common], list(self._common.values()))
 
     # --- writes --------------------------------------------------------------------------------------------------------------
@@ -158,8 +162,8 @@ class TrialSteps:
         written = [name for name, change in zip(names, changes.tolist(), strict=True) if change > 0]  # false for NaN
         if written and not self._are_steps_zero:
             raise UserError(WRITTEN_LATE.format(name=written[0]))
-        marks = self._marks_of_writes() if self._are_steps_zero else {}
-        written += [name for name in names if name in marks and _is_written_in_place(self._marks[name], marks[name])]
+        written += self._written_in_place
+        self._written_in_place = []
         if written and not self.written and logs_for_host(self._strategy.world):
             others = len(set(written)) - 1
             logger.warning(WRITTEN_FROM_THE_START.format(names=f"{written[0]} and {others} more" if others else written[0]))
