@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
-from disttrain.core.parameters import gathered, is_sharded
+from disttrain.core.parameters import bytes_of, gathered, has_inner_tensors, is_sharded
 
 ATTRIBUTE = "_disttrain_base"
 
@@ -89,10 +89,11 @@ def running_hashes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     running: dict[str, str] = {}
     for name in sorted(tensors):
         tensor = gathered(tensors[name].detach())
-        if tensor.dtype in (torch.float16, torch.float32):
+        if tensor.dtype in (torch.float16, torch.float32) and not has_inner_tensors(tensor):
             tensor = tensor.bfloat16() if _fits(tensor, torch.bfloat16) else tensor.float()
         digest.update(f"{name}{list(tensor.shape)}".encode())
-        digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        for raw in bytes_of(tensor):
+            digest.update(raw)
         running[name] = digest.hexdigest()
     return running
 

@@ -334,10 +334,24 @@ def sha256_of(tensors: dict[str, Tensor]) -> str:
     """
     digest = hashlib.sha256()
     for name in sorted(tensors):
-        raw = gathered(tensors[name].detach()).cpu().contiguous().reshape(-1).view(torch.uint8)
         digest.update(name.encode())
-        digest.update(raw.numpy().data)
+        for raw in bytes_of(gathered(tensors[name].detach())):
+            digest.update(raw)
     return digest.hexdigest()
+
+
+def has_inner_tensors(tensor: Tensor) -> bool:
+    """Returns whether a tensor's class keeps its values in other tensors, as torchao's quantized weights do."""
+    return hasattr(tensor, "__tensor_flatten__") and not is_sharded(tensor)
+
+
+def bytes_of(tensor: Any) -> Iterator[memoryview]:
+    """Yields the raw bytes of an unsharded tensor, or of each of its inner tensors."""
+    if not has_inner_tensors(tensor):
+        yield tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+        return
+    for name in tensor.__tensor_flatten__()[0]:
+        yield from bytes_of(getattr(tensor, name).detach())
 
 
 def checksum(tensor: Tensor, name: str = "") -> int:

@@ -29,7 +29,7 @@ from disttrain.core.frozen_base import (
     sha256_of_base,
     verify_base_hash,
 )
-from disttrain.core.parameters import gathered, in_any_process, is_sharded
+from disttrain.core.parameters import bytes_of, gathered, has_inner_tensors, in_any_process, is_sharded
 from disttrain.recording.run_folder import RunFolder
 from disttrain.worlds.shards import placed_like
 
@@ -87,7 +87,9 @@ def _pieces(
     text += b" " * (-len(text) % HEADER_START)
     yield len(text).to_bytes(HEADER_START, "little") + text
     for name in names:
-        yield gathered(tensors[name].detach()).to("cpu", dtypes[name]).contiguous().reshape(-1).view(torch.uint8).numpy().data
+        whole = gathered(tensors[name].detach())
+        values = whole.dequantize() if has_inner_tensors(whole) else whole  # the format has only plain tensors
+        yield from bytes_of(values.to("cpu", dtypes[name]))
 
 
 BASE = "base"

@@ -21,7 +21,7 @@ from disttrain.core.complex_pairs import as_reals
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
-from disttrain.core.parameters import checksum, sha256_of
+from disttrain.core.parameters import checksum, has_inner_tensors, sha256_of
 from disttrain.worlds.by_value import DTYPES, equal_up_to_rounding, is_frozen, sample_of
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
@@ -63,7 +63,7 @@ def sync_initial_state(module: nn.Module, world: World, ignored: Collection[str]
         receivers, widened, _ = _compare({name: tensors[name] for name in receivers}, world)
     if not receivers:
         return are_alike
-    if quantized := [name for name in receivers if hasattr(tensors[name], "quant_state")]:
+    if quantized := [name for name in receivers if hasattr(tensors[name], "quant_state") or has_inner_tensors(tensors[name])]:
         raise UserError(f"the workers' quantized weights differ, first in {quantized[0]}: load the same model on every host")
     frozen = [name for name in receivers if is_frozen(tensors[name])]
     if frozen and logs_for_host(world):
