@@ -12,6 +12,7 @@ The helpers at the top find the trained parameters, and warn if they have only 1
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from operator import is_
 from typing import Any
 
 import torch
@@ -56,15 +57,14 @@ class ExtraParameters:
     def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
         self._optimizer = optimizer
         self._known = {id(parameter): parameter for parameter in known}
-        self._num_held = 0
+        self._held: list[nn.Parameter] = []
         self._others: list[nn.Parameter] = []
 
     def trained(self) -> list[nn.Parameter]:
-        groups = self._optimizer.param_groups
-        num_held = sum(len(group["params"]) for group in groups)
-        if num_held != self._num_held:
-            self._num_held = num_held
-            self._others = [p for group in groups for p in group["params"] if id(p) not in self._known]
+        held = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+        if len(held) != len(self._held) or not all(map(is_, held, self._held)):  # a new head may take the old one's place
+            self._held = held
+            self._others = [parameter for parameter in held if id(parameter) not in self._known]
         return [parameter for parameter in self._others if is_trained(parameter)]
 
 
