@@ -110,7 +110,10 @@ class StepGradients:
 
     def _refuse_missing(self) -> None:
         if not self._strategy.context.find_unused_parameters and (missing := self._missing()):
-            raise UserError(f"{missing[0]} has no gradient in this step: freeze it, or set the strategy's find_unused_parameters")
+            fix = "freeze it, or set the strategy's find_unused_parameters"
+            if torch._C._current_graph_task_id() >= 0:
+                fix = "step after backward, not in its hooks, or take a strategy with rounds, such as co2"
+            raise UserError(f"{missing[0]} has no gradient in this step: {fix}")
 
     def _reduce_(self, vector: Tensor) -> None:
         units = self._strategy.layout.units

@@ -41,6 +41,7 @@ from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
 from disttrain.driver.optimizers.trial_steps import TrialSteps
+from disttrain.driver.optimizers.unseen_steps import UnseenSteps
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_gradients import StepGradients
 from disttrain.federated.work import CLIPPING_EPSILON
@@ -237,6 +238,9 @@ class Stepping:
             optimizer.register_hooks(self._ends, self._exchanges_only_in_the_step)
         self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
         self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
+        world = self.strategy.world
+        if world.size > 1 and not world.elastic and logs_for_host(world):
+            self._unseen_steps = UnseenSteps(self.module, lambda: self.counts.steps, self._ends)
         self._follow_the_choice()
 
     def _follow_the_choice(self) -> None:

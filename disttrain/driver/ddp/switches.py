@@ -24,6 +24,11 @@ CALL_THE_MODULE = (
     "torch's DDP has averaged this step's gradients, which the strategy does not exchange: call model(...) and not "
     "model.forward(...), or accumulate inside model.no_sync()"
 )
+NOT_EXCHANGED = (
+    "optimizer.step() was called with gradients that no other worker has seen: call the model that DDP or prepare() returned, "
+    "not your own, run the last backward pass outside no_sync(), and step after backward, not in its hooks. DDP also loses a "
+    "model that is converted to another dtype or device, even if it is converted back: convert a copy"
+)
 
 
 class DDPSwitches:
@@ -65,8 +70,7 @@ class DDPSwitches:
             if self._ddp.require_forward_param_sync:  # torch sets it in a pass whose gradients it reduces
                 raise UserError(CALL_THE_MODULE)
         elif self._hook is not None and not self._hook.was_called():
-            raise UserError("optimizer.step() was called with gradients that no other worker has seen: call the model that "
-                            "prepare() returned, not your own, and run the last backward pass outside no_sync()")  # fmt: skip
+            raise UserError(NOT_EXCHANGED)
 
     def _before_forward(self, *_: Any) -> None:
         """Sets both flags for this pass. Under ``no_grad`` nothing is broadcast, because the other workers may make no pass."""

@@ -1,6 +1,6 @@
 """Adapts a script's optimizers to a run with a strategy. `driver/stepping.py` uses these parts in the optimizer's step hooks.
 
 - In each step: `accumulation.py` (gradient accumulation), `loss_scaling.py` (GradScaler) and `learning_rates.py` (the schedule).
-- `resetting.py` resets an optimizer's state.
+- `resetting.py` resets an optimizer's state. `unseen_steps.py` notices an optimizer that the strategy does not follow.
 - `traffic.py` counts the bytes that an optimizer sends itself. `zero.py` is the optimizer of ``strategy.inner=zero1``.
 """

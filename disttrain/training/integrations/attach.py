@@ -32,6 +32,7 @@ from disttrain.optim import OptimizerConfig
 from disttrain.optim.several import SeveralOptimizers, members_of
 from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.strategies.base import strategies
+from disttrain.strategies.roles import delays_gradients
 from disttrain.training.config import load_config
 from disttrain.training.config.load import from_tree
 from disttrain.training.config.yaml import Origin
@@ -270,7 +271,8 @@ def _warn_of_other_parameters(attached: Attachment) -> None:
     """Warns of trained parameters outside the optimizer. A second optimizer would step them after each exchange has begun."""
     held, exchanged = _held_by(attached.optimizer), {unit.name for unit in attached.whole_layout.units}
     others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
-    if others and attached.strategy.lockstep and not attached.strategy.replicated:
+    strategy = attached.strategy
+    if others and strategy.lockstep and (delays_gradients(strategy) or not strategy.replicated):
         logger.warning(f"{others[0]} requires gradients, and the optimizer that attach() was given does not have it. If another "
                        "one steps it, give attach() a list of both. If none does, freeze it, to save its bytes")  # fmt: skip
 
