@@ -55,7 +55,7 @@ def test_the_page_of_commands_is_current():
 def test_the_table_of_what_works_with_what_is_current():
     page = write_compatibility.compatibility()
     assert "| `ddp` | yes | no | no | no | no | yes | yes |" in page
-    assert "| `thin_link` | yes | yes | yes | yes | yes | yes | no |" in page
+    assert "| `thin_link` | yes | yes | yes | yes | yes | yes | yes |" in page
     assert write_compatibility.PAGE.read_text() == page, "write it again: make reference"
 
 
