@@ -166,7 +166,8 @@ def _kind_by_keys(state: Stored, fresh: Fresh) -> Stored:
 
 
 def _checkpoint_with_guesses(parts: Stored, fresh: Fresh) -> Stored:
-    own = {"own": _kind_by_keys(parts["own"], None)} if "own" in parts else {}
+    is_of_a_worker = "strategy" in parts.get("own", {})  # a federated run has its clients' vectors there
+    own = {"own": _kind_by_keys(parts["own"], None)} if is_of_a_worker else {}
     return _checkpoint_with_only_statistics(parts, None) | own
 
 
