@@ -24,11 +24,12 @@ def gradients_for(engine, step):
 class Loop:
     """A script's loop, whose batch depends on the worker and the step alone."""
 
-    def __init__(self, world, strategy, scaler=None, in_ddp=True, **settings):
+    def __init__(self, world, strategy, scaler=None, in_ddp=True, is_known=True, **settings):
         self.module, self.rank, self.scaler = network(), world.rank, scaler or torch.amp.GradScaler("cpu", enabled=False)
         self.model = DistributedDataParallel(self.module) if in_ddp else self.module
         self.optimizer = torch.optim.AdamW(self.module.parameters(), lr=0.01)
         self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, pace="equal", **settings)
+        self.exchange.strategy.context.knows_the_loop |= is_known  # as in a Trainer, so that auto may take the delay
 
     def batch(self, step):
         return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + self.rank))

@@ -283,6 +283,12 @@ def test_auto_takes_the_cheapest_gradients_that_the_link_suits_and_says_that_the
         assert "fastest worker" not in text
 
 
+def test_auto_takes_no_delay_in_a_loop_that_it_does_not_know(workers):
+    ((text, _, _),) = workers(2, under_auto, [{"is_known": False}])[0]
+    assert "it does not know this loop" in text
+    assert "has chosen thin_link" in text
+
+
 def at_uneven_speeds(world):
     with logged() as lines:
         loop = Loop(world, "auto", link="10gbit", adapts=False)

@@ -36,6 +36,7 @@ class Loop:
         given = {} if budget is None else {"link": round(budget * PARAMETERS), "step_time": 1.0}
         self.exchange = disttrain.attach(self.model, self.optimizer, "auto", pace="equal", **given, **settings)
         self.strategy = self.exchange.strategy
+        self.strategy.context.knows_the_loop = True  # as in a Trainer, so that auto may take the delay
 
     def backward(self, step):
         data = torch.randn(8, 64, generator=torch.Generator().manual_seed(4 * step + self.rank))
