@@ -130,7 +130,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
     @property
     def has_parts(self) -> bool:
         """Whether the workers of a group have one model, and each sends a part of it."""
-        return self.groups is not None and not self.sharded
+        return self.groups is not None and self.groups.has_one_vector
 
     @property
     def equal_workers(self) -> int:

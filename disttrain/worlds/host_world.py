@@ -32,6 +32,7 @@ class HostWorld(World):
     def __init__(self, world: World, group_size: int, has_shards: bool = False) -> None:
         self.owners = in_groups(world, group_size, 1 if has_shards else group_size, in_step=False)
         self.group_size = group_size
+        self.has_one_vector = not has_shards
         self.places = range(min(self.owners.across), max(self.owners.across) + 1)
         self._across = list(self.owners.across.values())
         self._for_sums = next(lane for lane in lanes_inside(world, group_size, "sums", in_step=False) if len(lane.rows))

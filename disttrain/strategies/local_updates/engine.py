@@ -408,8 +408,9 @@ class LocalUpdates(HasBlocks, InRounds):
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
         """Makes the mean of the workers' models the anchor, and drops what is in flight. The outer momentum stays."""
-        for name in self._common_state.keys() & saved[0].keys() if self.sharded else ():  # a worker saves it for its own rows
-            self._common_state[name].copy_(saved[0][name])
+        if self._has_own_rows:
+            for name in self._common_state.keys() & saved[0].keys():
+                self._common_state[name].copy_(saved[0][name])
         self._pending.drop()
         for mean in self._means:
             for kind in mean.feedback.shared:  # the workers' own estimates are zero too
@@ -438,8 +439,13 @@ class LocalUpdates(HasBlocks, InRounds):
             mean.lose_estimates(row)
 
     @property
+    def _has_own_rows(self) -> bool:
+        """Whether the workers of a group have different vectors. Each then saves the common state of its own."""
+        return self.groups is not None and not self.groups.has_one_vector
+
+    @property
     def shared(self) -> dict[str, Tensor]:
-        if self.sharded:
+        if self._has_own_rows:
             return {}
         return self._common_state | ({} if self.has_parts else self._state_of_the_means)
 
@@ -461,7 +467,7 @@ class LocalUpdates(HasBlocks, InRounds):
             states["sent"] = self.sent
         if self.groups is not None:
             states |= self._state_of_the_means
-        return states | (self._common_state if self.sharded else {})
+        return states | (self._common_state if self._has_own_rows else {})
 
     @property
     def blocks(self) -> dict[str, Blocks]:
@@ -483,7 +489,7 @@ class LocalUpdates(HasBlocks, InRounds):
     @property
     def description(self) -> str:
         sent, compressed = self._round_bytes, f"{self._means[0].description}, " if self._means else ""
-        share = share_of_ddp(self, sent, shards=self.group_size if self.sharded else 1)
+        share = share_of_ddp(self, sent, shards=self.group_size if self._has_own_rows else 1)
         how = "waited for" if self.delay == 0 else f"applied {self.delay} step{'s' * (self.delay > 1)} later"
         every = "step" if self.period == 1 else f"{self.period} local steps"
         inside = f"gradients inside groups of {self.group_size} in every step; between them " if self.group_size > 1 else ""
