@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from simulations.benchmarks.gpu_step import TORCH, Case, machine, measure
+from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, machine, measure, tables
 from simulations.benchmarks.gpu_step.__main__ import main
 from simulations.benchmarks.gpu_step.costs import COSTS
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
@@ -201,6 +201,16 @@ def test_the_product_finds_the_hosts_and_sends_about_two_bits_between_them():
     assert result.is_steady
     assert result.counts.launches["exchange"] > 0
     assert 2.0 < 8 * result.counts.bytes_by(between_hosts=True) / TINY_PARAMETERS < 2.5
+
+
+def test_on_one_host_without_nvlink_each_gpu_sends_for_itself_and_waits_for_the_bus():
+    bits = {PLAIN_DDP: 32, TORCH: 16, "quantized": 4}
+    results = [measure(Case(hosts=1, pcie=0.05, strategy=name), links=[1]) for name in bits]
+    for result in results:
+        sent = result.counts.bytes_by("nccl", between_hosts=False)
+        assert sent == pytest.approx(2 * 7 / 8 * TINY_PARAMETERS * bits[result.case.strategy] / 8, rel=0.1)
+        assert 0 < result.times[1].step_seconds - sent / 0.05e9 < 1.1 * result.case.shapes.step_seconds
+    assert "| `torch` | 26 | 0 | 0 |" in tables.pcie_table([[result] for result in results])
 
 
 def test_the_command_explains_a_case_and_refuses_a_wrong_one(monkeypatch, capsys):

@@ -37,6 +37,9 @@ PCIE_BYTES_PER_SECOND = {"pinned": 50e9, "pageable": 10e9}
 
 NVLINK_BYTES_PER_SECOND = 370e9
 """What each GPU sends by nccl inside a host (NVIDIA/nccl-tests#212)."""
+PCIE_BUS_BYTES_PER_SECOND = (1.5e9, 28e9)
+"""The same for eight GPUs without NVLink, in a slow and a fast host. On A40s at two sockets, bf16 has shortened a step of 1.2 B
+parameters by 2.8 s (GaTech-RL2/EgoVerse#667), and it spares each GPU 4.2 GB. RTX 5090s reach the second (NVIDIA/nccl#1639)."""
 NCCL_SECONDS, NVLINK_HOP_SECONDS = 8.4e-6, 3.4e-6
 """The latency of a collective, and of each hop over NVLink, as nccl itself reckons for a ring (``src/graph/tuning.cc``)."""
 ETHERNET_BYTES_PER_SECOND = {1: 0.12e9, 10: 1.2e9, 25: 2.9e9, 100: 5e9}

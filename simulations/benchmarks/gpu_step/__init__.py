@@ -8,8 +8,8 @@ Begin with `case.py` and `results.py`, which have what goes in and what comes ou
 (`trace.py`). `timeline.py` replays that for each link.
 """
 
-from simulations.benchmarks.gpu_step.case import TORCH, Case
+from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, Case
 from simulations.benchmarks.gpu_step.client import CaseFailed, measure
 from simulations.benchmarks.gpu_step.shapes import Shapes
 
-__all__ = ["TORCH", "Case", "CaseFailed", "Shapes", "measure"]
+__all__ = ["PLAIN_DDP", "TORCH", "Case", "CaseFailed", "Shapes", "measure"]

@@ -5,6 +5,7 @@
     python -m simulations.benchmarks.gpu_step counts --hosts 8     launches, reads and bytes
     python -m simulations.benchmarks.gpu_step memory --gpus 1      the peak above DDP's, for Llama-1B
     python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
+    python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
     python -m simulations.benchmarks.gpu_step times --commit 3c59eab
 
@@ -22,18 +23,22 @@ from typing import Any
 import yaml
 
 from simulations.benchmarks.gpu_step import tables
-from simulations.benchmarks.gpu_step.case import TORCH, Case
+from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, Case
 from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure
+from simulations.benchmarks.gpu_step.costs import COSTS
 from simulations.benchmarks.gpu_step.results import Result
 from simulations.benchmarks.gpu_step.shapes import MODELS
 from simulations.shared.places import ROOT
 from tests.history import HistoryError, extract
 
+TABLES = ("times", "counts", "memory", "rounds", "pcie")
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
 """The models of the two tables, and whether they are sharded."""
 WEIGHED = [("quantized", {}), ("quantized", {"bits": 2}), ("econtrol", {}), ("quantized", {"bits": 2, "delay": 1})]
 """The strategies and settings of the table of memory."""
+ON_PCIE = [(PLAIN_DDP, {}), (TORCH, {}), ("ddp_cast", {}), ("quantized", {}), ("quantized", {"bits": 2})]
+"""Those of the table for one host without NVLink."""
 LINK_OF_ROUNDS = 10
 CO2_AS_FITTED = {"keeps_progress": True, "fits_link": False}
 """The instrument has no clock by which ``co2`` could fit its period."""
@@ -54,15 +59,14 @@ def new_parser() -> argparse.ArgumentParser:
         "python -m simulations.benchmarks.gpu_step", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add, settings = parser.add_argument, {"type": setting, "nargs": "+", "action": "extend", "metavar": "NAME=VALUE"}
-    add(
-        "what", nargs="?", choices=["times", "counts", "memory", "rounds", *MODELS], help="a table, or the model of a single case"
-    )
+    add("what", nargs="?", choices=[*TABLES, *MODELS], help="a table, or the model of a single case")
     add("--hosts", type=int, nargs="+", help="default: 2 and 8 for a table, but 2 and 64 for counts; 2 for a single case")
     add("--gpus", type=int, default=8, help="in each host")
     add("--links", type=int, nargs="*", default=LINKS, choices=LINKS, help="in Gbit/s")
+    add("--pcie", type=float, metavar="GB/S", help="nccl's bus bandwidth inside a host; default: that of NVLink")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
-    add("--strategy", default="econtrol", help=f"a strategy's name, or {TORCH} for torch alone in bf16")
+    add("--strategy", default="econtrol", help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}")
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
     add("--optimizer-set", dest="optimizer_settings", default=[], help="the optimizer's settings", **settings)
@@ -121,6 +125,15 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
             in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
         ]
         yield tables.rounds_table([row for each in rows for row in each])
+    if options.what == "pcie":
+        yield tables.pcie_table(list(on_pcie(case_of(options, "llama-1b", False, 1), checkout)))
+
+
+def on_pcie(case: Case, checkout: Path) -> Iterator[list[Result]]:
+    """Yields the results of each strategy, one for each speed of the bus. On one host, any link to others will do."""
+    speeds = [case.pcie] if case.pcie else [each / 1e9 for each in COSTS.PCIE_BUS_BYTES_PER_SECOND]
+    for name, own in ON_PCIE:
+        yield [measured(replace(case, strategy=name, settings=own, pcie=speed), LINKS[:1], checkout) for speed in speeds]
 
 
 def in_rounds(case: Case, hosts: Iterable[int], checkout: Path) -> Iterator[tuple[Result, Result]]:

@@ -8,6 +8,8 @@ from simulations.benchmarks.gpu_step.shapes import MODELS, Shapes
 
 TORCH = "torch"
 """In place of a strategy: torch alone, in bf16. That is DDP with ``bf16_compress_hook``, or hybrid FSDP."""
+PLAIN_DDP = "torch-fp32"
+"""In place of a strategy: torch's DDP, which averages in float32."""
 WARM_UP_STEPS = 2
 """The steps that are not replayed. DDP lays out its buckets anew in the second."""
 
@@ -29,6 +31,7 @@ class Case:
         launch_order: whether nccl's kernels start in the order of their launches; None: if the product has set
             ``NCCL_LAUNCH_ORDER_IMPLICIT``.
         steps: all steps of the training, of which the last is reported; None for the fewest that make it a steady one.
+        pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for NVLink.
     """
 
     model: str | Shapes = "tiny"
@@ -47,6 +50,7 @@ class Case:
     product_builds_ddp: bool = False
     launch_order: bool | None = None
     steps: int | None = None
+    pcie: float | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
@@ -56,7 +60,11 @@ class Case:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         if self.steps is not None and self.steps < self._fewest_steps:
             raise ValueError(f"a steady step needs steps of at least {self._fewest_steps}, got {self.steps}")
-        if self.strategy == TORCH and (self.settings or self.product_builds_ddp):
+        if self.pcie is not None and not self.pcie > 0:
+            raise ValueError(f"pcie is a bandwidth in GB/s, and must be above 0, got {self.pcie}")
+        if self.strategy == PLAIN_DDP and self.sharded:
+            raise ValueError(f"a sharded model is in no DDP: take {TORCH} in place of {PLAIN_DDP}")
+        if self.is_torch_alone and (self.settings or self.product_builds_ddp):
             raise ValueError("torch alone has no settings and no driver: remove them, or name a strategy")
         if self.sharded and (self.bucket_cap_mb is not None or self.product_builds_ddp):
             raise ValueError("a sharded model is in no DDP: remove bucket_cap_mb and product_builds_ddp")
@@ -66,6 +74,10 @@ class Case:
     @property
     def shapes(self) -> Shapes:
         return self.model if isinstance(self.model, Shapes) else MODELS[self.model]
+
+    @property
+    def is_torch_alone(self) -> bool:
+        return self.strategy in (TORCH, PLAIN_DDP)
 
     @property
     def is_delayed(self) -> bool:

@@ -77,7 +77,8 @@ class Times:
     """The modelled times of a step with one link, in seconds. With rounds, all but the first two are of a whole round.
 
     Attributes:
-        limit_seconds: the step if coding is free, and the link is busy from the start of the last backward pass.
+        limit_seconds: the step if coding and all messages inside a host are free, and the link is busy from the start of the
+            last backward pass.
         link_seconds: what the link needs for the step's bytes.
         gpu_seconds: by owner, what the kernels need of the GPU.
         host_seconds: by thread, its work.

@@ -52,11 +52,27 @@ def memory_table(columns: Sequence[Sequence[Result]]) -> str:
     """Each column begins with DDP's result. The cells have the bytes for each parameter above its peak."""
     lines = []
     for results in list(zip(*columns, strict=True))[1:]:
-        case = results[0].case
-        name = " ".join([case.strategy, *(f"{key}={value}" for key, value in case.settings.items())])
         above = [result.peak_bytes - column[0].peak_bytes for result, column in zip(results, columns, strict=True)]
-        lines.append([f"`{name}`", *(f"{each:.1f}" for each in above)])
+        lines.append([_strategy(results[0].case), *(f"{each:.1f}" for each in above)])
     return markdown(["strategy", *(_gpus(column[0].case) for column in columns)], lines)
+
+
+def pcie_table(rows: Sequence[Sequence[Result]]) -> str:
+    """Each row has the results of one strategy on one host, for several speeds of its bus."""
+    heads = ["strategy", "sent by each GPU, MB", "launches of the exchange", "its memory traffic, GB"]
+    heads += [f"modelled step at {result.case.pcie:g} GB/s, s" for result in rows[0]]
+    lines = []
+    for results in rows:
+        counts = results[0].counts
+        numbers = [counts.bytes_by("nccl") / 1e6, counts.launches["exchange"], counts.memory_bytes["exchange"] / 1e9]
+        seconds = [f"{times.step_seconds:.2f}" for result in results for times in result.times.values()]
+        lines.append([_strategy(results[0].case), *(f"{number:,.0f}" for number in numbers), *seconds])
+    return markdown(heads, lines)
+
+
+def _strategy(case: Case) -> str:
+    name = " ".join([case.strategy, *(f"{key}={value}" for key, value in case.settings.items())])
+    return f"`{name}`"
 
 
 def _counts_line(counts: Counts) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -36,7 +36,8 @@ def run(case: Case, links: Iterable[int]) -> Result:
     log = BufferingHandler(capacity=10**6)
     logging.getLogger("disttrain").handlers[:] = [log]
     logging.getLogger("disttrain").setLevel(logging.INFO)
-    install(Cluster(case.hosts, case.gpus, all_send_by_gloo=find_spec("disttrain.worlds.host_world") is not None))
+    all_send_by_gloo = find_spec("disttrain.worlds.host_world") is not None
+    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.pcie))
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)
@@ -64,10 +65,10 @@ def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optim
     if case.product_builds_ddp:
         return _in_the_drivers_ddp(module, optimizer, case.strategy, settings, scaler), optimizer
     model = module if case.sharded else _in_ddp(module, case)
-    if case.strategy != TORCH:
+    if not case.is_torch_alone:
         disttrain.attach(model, optimizer, case.strategy, scaler=scaler if case.scaler else None, **settings)
-    elif not case.sharded:
-        model.register_comm_hook(None, bf16_compress_hook)
+    elif not case.sharded:  # without a hook, DDP would wait for its all-reduce in C++, where the machine does not see it
+        model.register_comm_hook(None, bf16_compress_hook if case.strategy == TORCH else allreduce_hook)
     return model, optimizer
 
 

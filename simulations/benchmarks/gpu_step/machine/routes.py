@@ -15,6 +15,8 @@ class Cluster(NamedTuple):
     hosts: int
     gpus: int
     all_send_by_gloo: bool = False
+    pcie: float | None = None
+    """The GB/s that each GPU sends by nccl inside a host without NVLink."""
 
     def host_of(self, rank: int) -> int:
         return rank // self.gpus
@@ -36,6 +38,7 @@ class Routes:
     def __init__(self, cluster: Cluster, ranks: Sequence[int]) -> None:
         self._hosts = [cluster.host_of(rank) for rank in ranks]
         self._size = len(ranks)
+        self._pcie = cluster.pcie
         self._num_hosts = len(set(self._hosts))
         self._members_here = self._hosts.count(0)
         self._groups_here = cluster.gpus / self._members_here
@@ -60,7 +63,7 @@ class Routes:
         peers = [peer for peer in {*sent, *received} if peer and bool(self._hosts[peer]) == is_abroad]
         num_bytes = max(sum(each.get(peer, 0) for peer in peers) for each in (sent, received))  # the link is full duplex
         if not is_abroad:
-            return inside(transport, num_bytes, hops=1)
+            return inside(transport, num_bytes, hops=1, pcie=self._pcie)
         return self._between(transport, num_bytes * (self._members_here if transport == "nccl" else 1), 1, len(peers))
 
     @property
@@ -70,7 +73,9 @@ class Routes:
     def _way(self, transport: str, num_bytes: float, hops: int) -> Way:
         if self._size == 1:
             return Way(transport, None, 0, 0.0, 0.0)
-        return inside(transport, num_bytes, hops) if self._num_hosts == 1 else self._between(transport, num_bytes, hops)
+        if self._num_hosts == 1:
+            return inside(transport, num_bytes, hops, self._pcie)
+        return self._between(transport, num_bytes, hops)
 
     def _between(self, transport: str, num_bytes: float, hops: int, connections: int = 1) -> Way:
         if transport == "gloo":
@@ -80,11 +85,13 @@ class Routes:
         return Way(transport, "ethernet", round(num_bytes * self._groups_here), 0.0, latency_seconds)
 
 
-def inside(transport: str, num_bytes: float, hops: int) -> Way:
-    """Returns the way of a message that stays in the host."""
+def inside(transport: str, num_bytes: float, hops: int, pcie: float | None = None) -> Way:
+    """Returns the way of a message that stays in the host. PCIe is taken to have the latency of NVLink."""
     if transport == "gloo":
         return Way(
             transport, "loopback", round(num_bytes), num_bytes / COSTS.GLOO_BYTES_PER_SECOND, hops * COSTS.GLOO_HOP_SECONDS
         )
     latency_seconds = COSTS.NCCL_SECONDS + hops * COSTS.NVLINK_HOP_SECONDS
+    if pcie is not None:
+        return Way(transport, "bus", round(num_bytes), num_bytes / (1e9 * pcie), latency_seconds)
     return Way(transport, "nvlink", round(num_bytes), num_bytes / COSTS.NVLINK_BYTES_PER_SECOND, latency_seconds)
