@@ -31,7 +31,7 @@ NOTES = """
 - **Optimizers:** [any of them](strategies.md#optimizers).
 - **Sharded:** [`training.sharding=fsdp`](sharding.md), with every optimizer. A sharded Trainer needs `join=`
   for rounds and gossip.
-- **DeepSpeed and FSDP1** are refused: take FSDP2.
+- **DeepSpeed and FSDP1** are refused: take [FSDP2's settings for your stage](sharding.md#from-deepspeed-or-fsdp1).
 - **`auto`** is `thin_link` with rounds that fit the link. From about 2 bits on it averages gradients instead, but not in elastic
   runs, or between unequal sharded hosts.
 - **Federated algorithms** are not strategies. They run [from a config](federated.md) or

@@ -56,7 +56,10 @@ TRAINERS = {
 """Maps the module that defines a Trainer to disttrain's module with the callback for it."""
 SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
 """Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
-SHARDED = "a sharded model needs FSDP2 (torch's fully_shard): otherwise switch DeepSpeed or FSDP off"
+SHARDED = (
+    "a sharded model needs FSDP2 (torch's fully_shard), because no strategy can replace the exchanges of DeepSpeed or FSDP1. "
+    "docs/sharding.md#from-deepspeed-or-fsdp1 has FSDP2's settings for each stage of ZeRO"
+)
 
 
 def attach(

@@ -35,7 +35,7 @@ IN_A_LOOP = {
     "FSDP": (lambda: sharded("fully_shard", mesh=init_device_mesh("cpu", (2,))), "co2 has nobody to exchange with"),
     "FSDP, the older": (
         lambda: sharded("FullyShardedDataParallel", device_id=torch.device("cpu")),
-        "switch DeepSpeed or FSDP off",
+        "docs/sharding.md#from-deepspeed-or-fsdp1",
     ),
     "not in DDP": (not_in_ddp, "needs the model in torch's DistributedDataParallel"),
     "no optimizer": (lambda: disttrain.attach(small_model(), None), "needs the optimizer that the loop steps, not NoneType"),
@@ -101,7 +101,7 @@ def test_a_trainer_that_shards(tmp_path, engine):
     quiet()
     each = trainer(tmp_path)
     setattr(each, engine, True)
-    with pytest.raises(UserError, match="switch DeepSpeed or FSDP off"):
+    with pytest.raises(UserError, match=r"docs/sharding\.md#from-deepspeed-or-fsdp1"):
         disttrain.attach(each)
 
 
