@@ -3,7 +3,8 @@
 Those functions check their options, and call the rest of this package or a lower one. `launch/` starts and supervises workers,
 and `emulation/` does so over shaped links. `attaching/` runs another program's Trainer. Before a run, `templates/`, `doctor.py`,
 `selftest/`, `planning/` and `comparing/` help to set it up. After a run, `evaluating/`, `merging.py` and `exporting.py` with
-`model_card.py` work on its result. `coordinator.py` averages for an elastic run.
+`model_card.py` work on its result. `coordinator.py` averages for an elastic run. `not_a_config.py` answers a
+script that is given in place of a config.
 """
 
 import sys

@@ -13,6 +13,7 @@ from cyclopts.validators import Number
 
 from disttrain.cli.commands.options import Config, Folders, Gradients, OptionalOutput, Overrides, Workers, speeds_of
 from disttrain.cli.launch.exit_codes import claimed_folder
+from disttrain.cli.not_a_config import refusing_other_tools_files
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
 from disttrain.core.log import logger
@@ -54,7 +55,9 @@ def plan(
     preload("disttrain.cli.planning")
     from disttrain.cli.planning.command import load_config_or_model, plan
 
-    plan(load_config_or_model(path, overrides, step_time), workers, link, latency, step_time, speeds, memory, devices)
+    with refusing_other_tools_files("plan", path):
+        loaded = load_config_or_model(path, overrides, step_time)
+    plan(loaded, workers, link, latency, step_time, speeds, memory, devices)
 
 
 def compare(
@@ -105,7 +108,9 @@ def compare(
     options = CompareOptions(
         workers, link, latency, step_time, row or (), steps, keep_rate, seeds, budget, jobs, ray, output, json
     )
-    return compare(load_config(path, overrides), options, began)
+    with refusing_other_tools_files("compare", path):
+        loaded = load_config(path, overrides)
+    return compare(loaded, options, began)
 
 
 def simulate(

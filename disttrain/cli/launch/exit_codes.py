@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from cyclopts import App, CycloptsError, UnknownOptionError
 
+from disttrain.cli.not_a_config import refuse_a_program
 from disttrain.core.errors import AlreadyReported, UserError
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
@@ -70,8 +71,10 @@ def _setting_for(error: UnknownOptionError) -> str:
 
 def exit_code_of(app: App, arguments: Sequence[str] | None) -> int:
     """Runs a command line. Returns 0 for done, 1 for an error, 2 for a mistake of the user, 143 for stopped and saved."""
+    words = sys.argv[1:] if arguments is None else arguments
     try:
-        code = _run(app, sys.argv[1:] if arguments is None else arguments)
+        refuse_a_program(app, words)
+        code = _run(app, words)
         if sys.stdout is not None:
             sys.stdout.flush()
         return code

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from disttrain.cli.not_a_config import check_config_name
 from disttrain.cli.templates import own_or_example
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
@@ -52,6 +53,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
             show("starting: loading torch, the data and the model", sys.stdout)
         if not arguments:
             raise UserError("a config file is needed: disttrain train CONFIG [a.b=c ...]")
+        check_config_name(arguments[0], "this launcher")
         preload("disttrain.training.builtin_loop.loop", "torch._dynamo")  # only now, because it takes seconds
         from disttrain.training.builtin_loop.loop import fit
         from disttrain.training.config import load_config
