@@ -34,6 +34,7 @@ from disttrain.core import forwarding
 if TYPE_CHECKING:
     from disttrain.training.config import load_config as load_config
     from disttrain.training.integrations.attach import attach as attach
+    from disttrain.training.integrations.comm_hook import CommHookState as CommHookState, comm_hook as comm_hook
     from disttrain.training.integrations.federating.federate import federate as federate
     from disttrain.training.integrations.first_broadcast import without_broadcast as without_broadcast
     from disttrain.training.integrations.handle import Handle as Handle
@@ -43,13 +44,26 @@ if TYPE_CHECKING:
 
 __version__ = "0.4.0"
 
-__all__ = ["Handle", "Privacy", "Run", "attach", "federate", "load_config", "prepare_gloo", "without_broadcast"]
+__all__ = [
+    "CommHookState",
+    "Handle",
+    "Privacy",
+    "Run",
+    "attach",
+    "comm_hook",
+    "federate",
+    "load_config",
+    "prepare_gloo",
+    "without_broadcast",
+]
 
 _HOMES = {
+    "CommHookState": "disttrain.training.integrations.comm_hook",
     "Handle": "disttrain.training.integrations.handle",
     "Privacy": "disttrain.training.integrations.privacy",
     "Run": "disttrain.training.script.run",
     "attach": "disttrain.training.integrations.attach",
+    "comm_hook": "disttrain.training.integrations.comm_hook",
     "federate": "disttrain.training.integrations.federating.federate",
     "load_config": "disttrain.training.config",
     "prepare_gloo": "disttrain.worlds.process.rendezvous",

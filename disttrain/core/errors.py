@@ -63,3 +63,13 @@ def exit_without_traceback(error: UserError) -> None:
         sys.exit(2)
 
     sys.excepthook = hook
+
+
+@contextmanager
+def ending_with_the_message() -> Iterator[None]:
+    """Context for disttrain's code inside somebody else's program. See :func:`exit_without_traceback`."""
+    try:
+        yield
+    except UserError as error:
+        exit_without_traceback(error)
+        raise

@@ -24,7 +24,7 @@ from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.ddp.bucket_strides import agree_on_strides
 from disttrain.driver.ddp.hook import in_ddp
 from disttrain.driver.ddp.join import CatchUpHook
-from disttrain.driver.ddp.switches import check_own_exchanges, own_hook_of
+from disttrain.driver.ddp.switches import check_for_gradients, check_own_hook, has_sparse_gradients, own_hook_of
 from disttrain.driver.elastic.lineage import Lineage
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.copies import merge_average
@@ -432,16 +432,14 @@ def attach(
     narrow = sum(p.numel() for p in in_16_bits(vector.parameters.values()))
     strategy.context.weights_have_16_bits = 2 * narrow > vector.layout.numel
     strategy.context.parameters_abroad = _parameters_abroad(module, vector.x)
-    sparse = any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
-    strategy.context.has_sparse_gradients = sparse
+    strategy.context.has_sparse_gradients = has_sparse_gradients(module)
     strategy.begin(vector.x, vector.layout, world_for(strategy, world), seed)
     needs_ddp = strategy.reduces_gradients and not delays_gradients(strategy)
+    check_for_gradients(module, ddp, strategy)
     if ddp is not None:
-        check_own_exchanges(ddp, strategy)
+        check_own_hook(ddp, strategy)
     if ddp is not None and not needs_ddp:
         ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
-    if strategy.gradients is not None and sparse:
-        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
     is_our_ddp = ddp is None
     if needs_ddp and isinstance(world, TorchWorld) and not world.elastic:
         agree_on_strides(vector, world, ddp, are_alike)

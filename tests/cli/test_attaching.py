@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 
 from disttrain.cli import main
-from disttrain.cli.attaching.command import with_end_of_options
 from disttrain.cli.attaching.instructions import Instructions
+from disttrain.cli.attaching.users_command import with_end_of_options
 from disttrain.hub.store.joining import OwnHub
 from tests.cli.launch.launchers import Launched, finished
 from tests.training.integrations.hosts import TEXT, llama, tokenizer

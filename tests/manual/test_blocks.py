@@ -5,7 +5,7 @@ import tomllib
 
 import pytest
 
-from disttrain.cli.attaching.command import with_end_of_options
+from disttrain.cli.attaching.users_command import with_end_of_options
 from disttrain.cli.commands import app
 from disttrain.training.config import load_config
 from tests.manual import frames
@@ -49,7 +49,7 @@ def test_commands_have_options_and_settings_that_exist(monkeypatch):
         if "disttrain" not in words[:2]:
             continue
         command, *arguments = words[words.index("disttrain") + 1 :]
-        arguments = with_end_of_options(arguments) if command == "attach" else arguments
+        arguments = with_end_of_options(arguments) if command in ("attach", "profile") else arguments
         _, given, _ = app.parse_args([command, *arguments], exit_on_error=False, print_error=False)
         if given.args and str(given.args[0]).startswith("configs/"):
             repeats = "training.shares=runs/"  # which needs the folder of an earlier command

@@ -1,6 +1,7 @@
-"""``disttrain attach``: runs somebody else's command, and gives a strategy to the Trainer that it builds.
+"""``disttrain attach``: runs somebody else's command, and gives a strategy to the Trainer or the models that it builds.
 
-The command may be a launcher, so that the Trainer is in a process which disttrain does not start. `command.py` therefore works
+The command may be a launcher, so that training is in a process which disttrain does not start. `command.py` therefore works
 through the environment: it puts `startup/` on ``PYTHONPATH``. Each Python process then imports the ``sitecustomize`` there, which
-wraps a few functions of torch and of the Trainers. Those call `in_program.py`.
+wraps a few functions of torch and of the Trainers. Those call `in_program.py`. ``disttrain profile`` gets into a program in the
+same way.
 """

@@ -1,50 +1,99 @@
 """The wrappers that run inside the user's program. Each gets the original function first. `startup/` installs them."""
 
+import io
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
-from typing import Any
+from functools import cache
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 from disttrain.cli.attaching.instructions import Instructions
-from disttrain.core.errors import UserError, exit_without_traceback
-from disttrain.core.log import logger
-from disttrain.training.integrations.attach import attach
+from disttrain.cli.attaching.layers import layers_of, names_a_strategy
+from disttrain.core.errors import UserError, ending_with_the_message
+from disttrain.training.integrations.attach import SHARDED, attach
+from disttrain.training.integrations.programs.averaging import Averaging
+from disttrain.training.integrations.programs.presence import announce_presence, refuse_absent_processes
+from disttrain.training.integrations.programs.trial import ProgramTrial
+from disttrain.training.integrations.programs.watch import Guest, ModelWatch
 from disttrain.worlds.process.rendezvous import prepare_gloo
 
-_trainers: WeakSet[Any] = WeakSet()
+ONLY_IN_TRAINERS = (
+    "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
+)
 
 
-def train(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer."""
-    try:
-        if trainer not in _trainers:
-            instructions = Instructions.from_environment()
-            layers = instructions.layers()
-            attach(trainer, layers.optimizer, layers.strategy, join=instructions.join, site_name=instructions.site_name)
-            _trainers.add(trainer)
-            with suppress(FileNotFoundError):  # a launcher has started this process on another host
-                Path(instructions.receipt).touch()
-        return original(trainer, *args, **kwargs)
-    except UserError as error:
-        exit_without_traceback(error)
-        raise
+class InProgram:
+    """The wrappers that both commands need."""
 
+    def __init__(self, guest: Guest) -> None:
+        self.watch = ModelWatch(guest)
+        self.build_ddp = self.watch.build_ddp
+        self.register_comm_hook = self.watch.register_comm_hook
+        self.fully_shard = self.watch.fully_shard
 
-def connect(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    """Selects the network interface before the program makes its process group."""
-    try:
+    def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """Selects the network interface before the program makes its process group."""
         prepare_gloo()
-    except UserError as error:
-        exit_without_traceback(error)
-        raise
-    original(*args, **kwargs)
+        original(*args, **kwargs)
+        announce_presence()
+
+    def refuse_sharding(self, *_: Any, **__: Any) -> NoReturn:
+        raise UserError(SHARDED)
 
 
-def build_ddp(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    """Warns of a loop without a Trainer at its start, because it may train for days before the command ends."""
-    if not _trainers and os.environ.get("LOCAL_RANK", "0") == "0":
-        logger.warning("this program builds torch's DDP outside a Trainer, so that model gets no strategy. In a loop of your "
-                       "own, call disttrain.attach(model, optimizer, STRATEGY), and start it as before")  # fmt: skip
-    original(*args, **kwargs)
+class InAttachedProgram(InProgram):
+    def __init__(self, instructions: Instructions) -> None:
+        self._instructions = instructions
+        self._layers = layers_of(instructions.overrides)
+        self._trainers = WeakSet[Any]()
+        config = self._layers.strategy if names_a_strategy(instructions.overrides) else None
+        super().__init__(Averaging(config, self._refusal_of_loops(), self._leave_a_receipt))
+
+    def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer."""
+        with self.watch.in_a_trainer():
+            if trainer not in self._trainers:
+                refuse_absent_processes()
+                line, name = self._instructions.join_line(), self._instructions.site_name
+                attach(trainer, self._layers.optimizer, self._layers.strategy, join=line, site_name=name)
+                self._trainers.add(trainer)
+                self._leave_a_receipt()
+            return original(trainer, *args, **kwargs)
+
+    def _refusal_of_loops(self) -> str:
+        if self._instructions.joins:
+            return ONLY_IN_TRAINERS.format("--join")
+        return "" if self._layers.optimizer is None else ONLY_IN_TRAINERS.format("the setting optimizer")
+
+    def _leave_a_receipt(self) -> None:
+        with suppress(FileNotFoundError):  # a launcher has started this process on another host
+            self._instructions.receipt.touch()
+
+
+class InProfiledProgram(InProgram):
+    def __init__(self, instructions: Instructions) -> None:
+        self._trial = ProgramTrial(instructions.results, instructions.ended, instructions.shards_inside_hosts)
+        self._process = os.getpid()
+        super().__init__(self._trial)
+
+    def save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if os.getpid() == self._process:  # a data loader's worker saves no model
+            self._trial.before_saving()
+        return original(*args, **kwargs)
+
+    def save_by_torch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Lets torch write into memory, as it does whenever a tensor is pickled."""
+        target = args[1] if len(args) > 1 else kwargs.get("f")
+        return original(*args, **kwargs) if isinstance(target, io.BytesIO) else self.save(original, *args, **kwargs)
+
+
+@cache
+def _in_program(text: str) -> InProgram:
+    instructions = Instructions.from_text(text)
+    return InAttachedProgram(instructions) if instructions.verb == "attach" else InProfiledProgram(instructions)
+
+
+def call(instructions: str, wrapper: str, /, *args: Any, **kwargs: Any) -> Any:
+    with ending_with_the_message():
+        return getattr(_in_program(instructions), wrapper)(*args, **kwargs)

@@ -15,7 +15,7 @@ from disttrain.cli.commands.preparing import doctor, init, prepare, show
 from disttrain.cli.commands.results import evaluate, export, merge, report
 from disttrain.cli.commands.running import coordinate, invite, revoke, status, stop
 from disttrain.cli.commands.stores import continue_run, hub, list_runs, new_run, remove_run
-from disttrain.cli.commands.workers import attach, emulate, join, train
+from disttrain.cli.commands.workers import attach, emulate, join, profile, train
 
 HELP = """Train PyTorch models data-parallel over any network.
 
@@ -28,7 +28,7 @@ config.command(show)
 
 GROUPS: dict[str, list[Callable[..., Any]]] = {
     "Train": [init, train, attach, federated, doctor],
-    "Choose a strategy, before a real run": [compare, plan, simulate, emulate],
+    "Choose a strategy, before a real run": [profile, compare, plan, simulate, emulate],
     "Prepare data and configs": [data, config],
     "Use a result": [report, evaluate, export, merge],
     "Train across the Internet": [new_run, join, invite, revoke, coordinate, status, stop, continue_run],

@@ -1,4 +1,4 @@
-"""The commands that start worker processes on this host: ``train``, ``attach``, ``join`` and ``emulate``."""
+"""The commands that start worker processes on this host: ``train``, ``attach``, ``profile``, ``join`` and ``emulate``."""
 
 from __future__ import annotations
 
@@ -84,12 +84,13 @@ def train(
 def attach(
     *command: Annotated[str, Parameter(name="[a.b=c ...] COMMAND ...")], join: str | None = None, name: str | None = None
 ) -> int:
-    """Run a command as it is, and give a strategy to the Trainer of transformers, TRL or Lightning that it builds.
+    """Run a command as it is, and give a strategy to its Trainer, or to its models in torch's DDP or FSDP2.
 
     The command is a launcher such as torchrun, a program such as trl or llamafactory-cli, a .py file, or -m MODULE. Before it
-    come settings of the sections strategy and optimizer. Without any, the strategy is auto, and the Trainer keeps its optimizer.
+    come settings of the sections strategy and optimizer. A Trainer of transformers, TRL or Lightning takes any strategy, by
+    default auto. Any other loop takes those that average gradients in every step, by default quantized, and keeps its optimizer.
 
-    For example: disttrain attach strategy.name=econtrol torchrun --nproc-per-node 2 train.py
+    For example: disttrain attach strategy.name=quantized torchrun --nproc-per-node 2 train.py
 
     Args:
         join: The line of an elastic run, from `disttrain new-run` or `invite`, or env:NAME or @FILE that holds it. The command is
@@ -99,6 +100,22 @@ def attach(
     from disttrain.cli.attaching.command import run
 
     return run(command, join, name)
+
+
+def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool = False) -> int:
+    """Time some dozen steps of a command, end it, and say whether the network is its problem, and what fewer bits would gain.
+
+    The command is the one with which you train, on every host. Its model must be in torch's DDP or FSDP2, also through
+    Accelerate, Fabric or a Trainer. It is ended before it saves by torch or safetensors. Its own output goes to stderr.
+
+    For example: disttrain profile torchrun --nproc-per-node 8 train.py
+
+    Args:
+        json: Print the figures as one JSON object.
+    """
+    from disttrain.cli.profiling.command import profile
+
+    return profile(command, json)
 
 
 def join(

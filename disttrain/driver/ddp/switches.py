@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
+from torch import nn
 from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
@@ -92,10 +93,20 @@ def shares_buffers(strategy: Strategy) -> bool:
     return syncs_in_backward(strategy) and not rounds_of(strategy).gradient_lanes  # with these, each group averages by itself
 
 
-def check_own_exchanges(ddp: DistributedDataParallel, strategy: Strategy) -> None:
-    """Raises a ValueError if the script has told its DDP to exchange something in a way that the strategy cannot replace."""
-    if ddp._delay_all_reduce_params:
+def has_sparse_gradients(module: nn.Module) -> bool:
+    return any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
+
+
+def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, strategy: Strategy) -> None:
+    """Raises a ValueError if some of the module's gradients cannot pass through a strategy that has begun."""
+    if ddp is not None and ddp._delay_all_reduce_params:
         raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
+    if strategy.gradients is not None and has_sparse_gradients(module):
+        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
+
+
+def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
+    """Raises a ValueError if the script has given its DDP a communication hook, and the strategy needs that place."""
     if not (name := own_hook_of(ddp)):
         return
     if strategy.reduces_gradients:

@@ -60,7 +60,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     prepare_gloo()
     reshard(module)
     everybody = TorchWorld(device=exchange_device(next(module.parameters()).device))
-    meshes, config = _meshes(everybody, module, request), request.strategy
+    meshes, config = meshes_of_all(everybody, module, request.seed), request.strategy
     is_one_worker = len(set(meshes)) == 1
     if is_one_worker:
         cure = (
@@ -71,7 +71,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
         refuse_one_mesh(config, everybody.size, cure)
         handshake_for_attach(everybody, optimizers[-1], config, request.steps, request.seed)
     elif in_a_trainer:
-        refuse_several_models(config, is_hybrid=_mesh_of(module).size() == everybody.size)
+        refuse_several_models(config, is_hybrid=mesh_of(module).size() == everybody.size)
     if config.buffers == "recalibrate":
         raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
     groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
@@ -86,14 +86,14 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     return account
 
 
-def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[tuple[int, ...]]:
+def meshes_of_all(everybody: TorchWorld, module: nn.Module, seed: int) -> list[tuple[int, ...]]:
     """Returns the ranks of each process's mesh.
 
     The exchange pairs with the handshake of a process that has a whole model, so that mistake raises an error and does not hang.
     """
-    mesh = _mesh_of(module)
+    mesh = mesh_of(module)
     own = None if mesh is None else own_row(mesh)
-    introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": request.seed, "mesh": own})
+    introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": seed, "mesh": own})
     meshes = [each.get("mesh") for each in introductions]
     if None in meshes:
         raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "
@@ -101,7 +101,7 @@ def _meshes(everybody: TorchWorld, module: nn.Module, request: Request) -> list[
     return [tuple(mesh or ()) for mesh in meshes]
 
 
-def _mesh_of(module: nn.Module) -> Any:
+def mesh_of(module: nn.Module) -> Any:
     sharded: Any = next(filter(is_sharded, module.parameters()), None)
     return None if sharded is None else sharded.device_mesh
 

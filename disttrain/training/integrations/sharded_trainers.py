@@ -6,10 +6,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from disttrain.core.log import logger
-from disttrain.core.parameters import exchange_device, gathered, is_sharded, shard_of, sharded_parts
+from disttrain.core.parameters import gathered, is_sharded, shard_of, sharded_parts
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
 from disttrain.optim import OptimizerConfig
@@ -18,7 +19,9 @@ from disttrain.strategies import StrategyConfig
 from disttrain.training.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.process.sharding import hybrid_mesh
 from disttrain.worlds.process.start import first_rank_here
+from disttrain.worlds.same_start import logs_for_host
 
 
 def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
@@ -33,6 +36,21 @@ def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContex
     return wrapped(accelerator, "prepare", prepare_and_build)
 
 
+def mesh_inside_hosts(device_type: str) -> Any:
+    """Returns a hybrid mesh that shards inside each host; None if there is one host. All processes must call it."""
+    prepare_gloo()
+    everybody = TorchWorld()
+    hosts = everybody.exchange_metadata({"host": socket.gethostname(), "node": first_rank_here()})
+    everybody.note_hosts([(each["host"], each["node"]) for each in hosts])
+    if not everybody.hosts.are_several:
+        return None
+    size = everybody.hosts.group_size
+    if logs_for_host(everybody):
+        processes = "1 process" if size == 1 else f"{size} processes"
+        logger.info(f"the model is sharded over {processes} inside a host, and not over all hosts")
+    return hybrid_mesh(torch.device(device_type), size)
+
+
 @contextmanager
 def sharding_inside_hosts(accelerator: Any, config: StrategyConfig) -> Iterator[None]:
     """Context in which Accelerate shards a model inside each host, by a hybrid mesh, unless it has been given a mesh.
@@ -43,18 +61,10 @@ def sharding_inside_hosts(accelerator: Any, config: StrategyConfig) -> Iterator[
         yield
         return
     from torch.distributed import fsdp  # takes a second
-    from torch.distributed.device_mesh import init_device_mesh
 
-    prepare_gloo()
-    everybody = TorchWorld(device=exchange_device(accelerator.device))
-    hosts = everybody.exchange_metadata({"host": socket.gethostname(), "node": first_rank_here()})
-    everybody.note_hosts([(each["host"], each["node"]) for each in hosts])
-    if not everybody.hosts.are_several:
-        refuse_one_mesh(config, everybody.size, f"start it on several hosts, or {TRAINERS_JOIN}")
-    size = everybody.hosts.group_size
-    mesh = init_device_mesh(accelerator.device.type, (everybody.size // size, size), mesh_dim_names=("replicate", "shard"))
-    if accelerator.is_local_main_process:
-        logger.info(f"the model is sharded over {size} process{'es' * (size > 1)} inside a host, and not over all hosts")
+    mesh = mesh_inside_hosts(accelerator.device.type)
+    if mesh is None:
+        refuse_one_mesh(config, dist.get_world_size(), f"start it on several hosts, or {TRAINERS_JOIN}")
     with wrapped(
         fsdp, "fully_shard", lambda shard, *args, **kwargs: shard(*args, **kwargs | {"mesh": kwargs.get("mesh") or mesh})
     ):

@@ -118,7 +118,9 @@ def refuse_other_settings(world: World, config: RunConfig) -> None:
     refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
 
 
-def handshake_for_attach(world: World, optimizer: Optimizer, strategy: StrategyConfig, steps: int | None, seed: int) -> int:
+def handshake_for_attach(
+    world: World, optimizer: Optimizer | None, strategy: StrategyConfig, steps: int | None, seed: int
+) -> int:
     """Runs the handshake for ``attach``, whose script has made its own process group. All workers raise the same UserError.
 
     Returns worker 0's ``seed``, because all must draw the strategy's random numbers alike.
@@ -126,7 +128,7 @@ def handshake_for_attach(world: World, optimizer: Optimizer, strategy: StrategyC
     everybody = introduce(world, seed=seed)
     refuse_other_versions(world)
     settings = _by_key({"strategy": strategy.model_dump(mode="json", exclude={"offload"}), "steps": steps})
-    if strategy.build().replicated:  # otherwise every worker may step in its own way
+    if optimizer is not None and strategy.build().replicated:  # otherwise every worker may step in its own way
         settings |= _optimizer_settings(optimizer)
     length = {"steps": settings.pop("steps")}
     refuse_differences(world, "settings", settings, "Give every worker the same")

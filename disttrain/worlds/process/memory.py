@@ -36,6 +36,25 @@ def peak_memory_bytes(device: torch.device) -> int | None:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * kilobytes
 
 
+def reset_peak_memory(device: torch.device) -> None:
+    if device.type == "cuda":
+        torch.cuda.reset_peak_memory_stats(device)
+        return
+    with suppress(OSError):  # only Linux can
+        Path("/proc/self/clear_refs").write_text("5")
+
+
+def peak_since_reset(device: torch.device) -> int | None:
+    """Like :func:`peak_memory_bytes`, since :func:`reset_peak_memory`."""
+    if device.type == "cuda":
+        return torch.cuda.max_memory_allocated(device)
+    with suppress(OSError):
+        for line in Path("/proc/self/status").read_text().splitlines():
+            if line.startswith("VmHWM:"):
+                return 1024 * int(line.split()[1])
+    return None
+
+
 def shares_memory_with_cpu(device: torch.device) -> bool:
     """Whether a GPU has no memory of its own, as on a DGX Spark or a Jetson."""
     return device.type == "cuda" and bool(torch.cuda.get_device_properties(device).is_integrated)
