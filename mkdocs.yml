@@ -43,6 +43,7 @@ nav:
       - docs/finetune.md
       - docs/preferences.md
       - docs/data.md
+      - docs/own_program.md
       - docs/trainers.md
       - docs/own_loop.md
       - docs/gpus.md

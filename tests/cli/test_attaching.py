@@ -1,7 +1,6 @@
 """``disttrain attach``: an unchanged command's Trainer gets a strategy, whoever starts its processes."""
 
 import json
-import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -12,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from disttrain.cli import main
-from disttrain.cli.attaching.instructions import Instructions
+from disttrain.cli.attaching.layers import layers_of
 from disttrain.cli.attaching.users_command import with_end_of_options
 from disttrain.hub.store.joining import OwnHub
 from tests.cli.launch.launchers import Launched, finished
@@ -58,7 +57,6 @@ trainer.fit(Net(), torch.utils.data.DataLoader(torch.randn(256, 64), 8))
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(signal, "signal", lambda *_: None)  # the command would keep pytest's signals
     Path("train.py").write_text(SCRIPT)
 
 
@@ -89,7 +87,7 @@ def test_options_after_the_commands_first_word_are_the_commands(typed, parsed):
 
 def test_settings_are_read_as_a_configs_are():
     def layers(*overrides):
-        return Instructions(list(overrides), None, None, "").layers()
+        return layers_of(overrides)
 
     assert (layers().strategy.name, layers().optimizer) == ("auto", None)
     chosen = layers("strategy.name=econtrol", "strategy.compressor.bits=3", "optimizer={name: cosmos, lr: 3e-4}")
@@ -117,10 +115,10 @@ def test_a_mistake_is_refused_before_the_command_starts(capfd, words, message):
 def test_a_command_without_a_trainer_is_told_so_and_a_failure_keeps_its_code(capfd):
     code, output, errors = ended(capfd, "echo", "--version", "a=b")
     assert (code, output) == (2, "--version a=b\n")
-    assert "no Trainer of transformers, TRL or Lightning has trained" in errors
+    assert "nothing had a strategy" in errors
     for program, expected in (("exit 7", 7), ("kill -9 $$", 137)):
         code, _, errors = ended(capfd, "sh", "-c", program)
-        assert (code, "no Trainer" in errors) == (expected, False)
+        assert (code, "nothing had" in errors) == (expected, False)
 
 
 def test_another_sitecustomize_still_runs_and_nothing_heavy_is_imported(capfd, monkeypatch):
@@ -145,7 +143,6 @@ def test_two_workers_under_torchrun_train_with_the_strategy_and_the_optimizer():
     code, output, errors = finished([*ATTACH, *layers, *TORCHRUN, "train.py", "out"], environment=OFFLINE)
     assert code == 0, errors
     assert output.count("optimizer: COSMOS") == 2
-    assert "outside a Trainer" not in errors
     summary = summary_in("out")
     assert (summary["strategy"], summary["workers"]) == ("econtrol", 2)
     assert summary["wire_bytes"] < summary["ddp_wire_bytes"] / 2
@@ -159,14 +156,6 @@ def test_torchrun_may_come_first_and_the_weights_are_those_of_a_script_that_atta
         code, _, errors = finished([*TORCHRUN, *command], environment=OFFLINE)
         assert code == 0, errors
     torch.testing.assert_close(torch.load("a-1.pt"), torch.load("b-0.pt"), rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_a_loop_without_a_trainer_is_warned_at_its_start():
-    loop = "import torch; torch.distributed.init_process_group('gloo'); model = torch.nn.Linear(2, 2)\n"
-    Path("loop.py").write_text(loop + "torch.nn.parallel.DistributedDataParallel(model)")
-    code, _, errors = finished([*ATTACH, *TORCHRUN, "loop.py"])
-    assert (code, errors.count("builds torch's DDP outside a Trainer")) == (2, 1), errors
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ NO_MODEL = (
     "Start it on several processes, as you train. If a launcher such as srun starts those on other hosts, write "
     "`disttrain profile` after the launcher's options"
 )
-STEPS_NEEDED = "A trial needs 27 steps, and 63 for all of its rows"
+STEPS_NEEDED = "A trial needs 28 steps, and 64 for all of its rows"
 
 
 class Ending(NamedTuple):

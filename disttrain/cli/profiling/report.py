@@ -98,7 +98,8 @@ def _advice_for_the_network(findings: Findings) -> str:
         speed = findings.exchanges["own"].step_seconds / findings.exchanges[findings.advised].step_seconds
         return f"With {findings.advised}, your program makes {speed:.2f} times as many steps:"
     if findings.cut_short:
-        return "Let the program train for 63 steps without saving, so that all exchanges are timed:"
+        return "Let the program train for 64 steps without saving, so that all exchanges are timed:"
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
         return "No strategy replaces what FSDP sends inside a mesh. If memory allows, take DDP, and look again:"
-    return "Fewer bits gain too little here. Accumulate several passes inside no_sync() for each exchange, and look again:"
+    switch = "set_requires_gradient_sync(False)" if findings.setting["is_sharded"] else "no_sync()"
+    return f"Fewer bits gain too little here. Accumulate several passes for each exchange, by {switch}, and look again:"
