@@ -42,7 +42,7 @@ def main() -> None:
             dist.barrier()
         optimizer.step()
         optimizer.zero_grad()
-    print((time.perf_counter() - start) / (arguments.steps - UNTIMED_STEPS))  # noqa: T201
+    print((time.perf_counter() - start) / (arguments.steps - UNTIMED_STEPS))
     dist.barrier()
 
 

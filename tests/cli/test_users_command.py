@@ -5,6 +5,7 @@ import pty
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -24,9 +25,16 @@ while True:
 """
 
 
+@contextmanager
 def started(program, **options):
     command = [sys.executable, "-c", RUNNER, sys.executable, "-c", program]
-    return subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, start_new_session=True, text=True, **options)
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    with subprocess.Popen(command, env=environment, start_new_session=True, text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 def handles(process, number):
@@ -43,7 +51,7 @@ def test_each_signal_arrives_once(send):
             send(process.pid, number)
             assert process.stdout.readline() == f"{number}\n"
         process.send_signal(signal.SIGUSR1)
-        assert (process.stdout.read(), process.wait(20)) == ("", 7)
+        assert (process.wait(20), process.stdout.read()) == (7, "")
 
 
 def test_the_command_has_the_descriptors_the_terminal_and_the_ignored_signals():

@@ -5,14 +5,16 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
 
-from disttrain.cli.attaching import signal_witness
+from disttrain.cli.attaching.signal_witness import Witness
 from disttrain.core.errors import UserError
 from disttrain.worlds.process.shutdown import stop_with_parent
 
 OPTIONS_WITH_VALUES = ("--join", "--name")
+POLL_SECONDS = 0.1
 PASSED_ON = ("HUP", "INT", "QUIT", "ABRT", "USR1", "USR2", "ALRM", "TERM", "CONT", "URG", "XCPU", "WINCH")
 """The signals that users and schedulers send to a program. Ctrl-Z stops this process together with the command."""
 
@@ -63,17 +65,24 @@ def as_in_a_shell(code: int) -> int:
 def run_to_its_end(command: Sequence[str], environment: Mapping[str, str]) -> int:
     """Runs a command, which gets each signal once, whether it was sent to this process or to both. Returns its exit code."""
     numbers = [number for name in PASSED_ON if (number := getattr(signal, f"SIG{name}", None))]
-    with signal_witness.Witness(numbers) as witness:
+    with Witness(numbers) as witness:
         process = start(command, environment)
+        received = SimpleQueue[int]()  # a handler that asked the witness itself could be interrupted by the next signal
+        with handling(numbers, received.put):
+            while process.poll() is None:
+                with suppress(Empty):
+                    number = received.get(timeout=POLL_SECONDS)
+                    if not witness.has_got(number):  # a second Ctrl-C would interrupt the saving
+                        process.send_signal(number)
+    return as_in_a_shell(process.returncode)
 
-        def pass_on(number: int, _: object) -> None:
-            if not witness.has_got(number):  # a second Ctrl-C would interrupt the saving
-                process.send_signal(number)
 
-        before = {number: signal.signal(number, pass_on) for number in numbers}
-        try:
-            return as_in_a_shell(process.wait())
-        finally:
-            for number, handler in before.items():
-                with suppress(TypeError):  # the handler was not Python's
-                    signal.signal(number, handler)
+@contextmanager
+def handling(numbers: Iterable[int], handle: Callable[[int], None]) -> Iterator[None]:
+    """Context in which ``handle`` is called with each of these signals."""
+    before = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was not Python's

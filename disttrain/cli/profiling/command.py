@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from disttrain.cli.attaching.instructions import Instructions
-from disttrain.cli.attaching.users_command import as_in_a_shell, is_a_setting, resolved, start
+from disttrain.cli.attaching.users_command import POLL_SECONDS, as_in_a_shell, handling, is_a_setting, resolved, start
 from disttrain.cli.profiling.findings import NEEDED, findings_of
 from disttrain.cli.profiling.report import advice_lines, block_lines
 from disttrain.core.errors import UserError
@@ -23,7 +23,6 @@ from disttrain.core.log import STDERR, logger, write_line
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOP_SIGNALS, USERS_MISTAKE
 
 EXAMPLE = "disttrain profile torchrun --nproc-per-node 2 train.py"
-POLL_SECONDS = 0.05
 NO_MODEL = (
     "the command has ended, and on this host it has trained no model in torch's DDP or FSDP2, so there was nothing to time. "
     "Start it on several processes, as you train. If a launcher such as srun starts those on other hosts, write "
@@ -103,19 +102,15 @@ def _try(command: Sequence[str], shards_inside_hosts: bool) -> Ending:
 def _killing_what_is_started() -> Iterator[None]:
     """Context at whose end all new descendants are killed, also after a request to stop. They get no chance to save."""
     earlier = set(psutil.Process().children(recursive=True))
-    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-    for number, handler in handlers.items():
-        if handler != signal.SIG_IGN:  # as under nohup
-            signal.signal(number, lambda received, _: sys.exit(128 + received))
+    heeded = [number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]  # nohup ignores one
     _adopt_orphans(True)
     try:
-        yield
+        with handling(heeded, lambda number: sys.exit(128 + number)):
+            yield
     finally:
         while living := [each for each in psutil.Process().children(recursive=True) if each not in earlier and _is_alive(each)]:
             _kill_together(living)
         _adopt_orphans(False)
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
 
 def _is_alive(process: psutil.Process) -> bool:
