@@ -31,7 +31,7 @@ NO_MODEL = (
 STEPS_NEEDED = "A trial needs 28 steps, and 64 for all of its rows"
 
 
-class Ending(NamedTuple):
+class CommandsEnd(NamedTuple):
     """How one start of the command has ended."""
 
     results: dict[str, Any] | None
@@ -73,7 +73,7 @@ def profile(words: Sequence[str], as_json: bool) -> int:
     return DONE
 
 
-def _print(first: Ending, last: Ending, words: Sequence[str], as_json: bool) -> None:
+def _print(first: CommandsEnd, last: CommandsEnd, words: Sequence[str], as_json: bool) -> None:
     assert first.results is not None
     if refusal := (last.results or {}).get("refusal"):
         logger.warning(f"no strategy could be timed: {refusal}")
@@ -85,7 +85,7 @@ def _print(first: Ending, last: Ending, words: Sequence[str], as_json: bool) -> 
         write_line("\n".join(["", *block_lines(findings), "", *advice_lines(findings, words)]))
 
 
-def _try(command: Sequence[str], shards_inside_hosts: bool) -> Ending:
+def _try(command: Sequence[str], shards_inside_hosts: bool) -> CommandsEnd:
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
         instructions = Instructions("profile", folder, shards_inside_hosts=shards_inside_hosts)
         with _killing_what_is_started():
@@ -95,7 +95,7 @@ def _try(command: Sequence[str], shards_inside_hosts: bool) -> Ending:
             code = as_in_a_shell(process.returncode or DONE)
         process.wait()
         results = json.loads(instructions.results.read_text()) if instructions.results.exists() else None
-        return Ending(results, instructions.ended.read_text() if instructions.ended.exists() else "", code)
+        return CommandsEnd(results, instructions.ended.read_text() if instructions.ended.exists() else "", code)
 
 
 @contextmanager
