@@ -10,7 +10,7 @@ DISTTRAIN = [sys.executable, "-m", "disttrain"]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 ONE_HOST = [*TORCHRUN, "--standalone", "--nproc-per-node", "2"]
 LOOP = """
-import os, sys, torch, torch.distributed as dist
+import os, shutil, sys, torch, torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
@@ -61,6 +61,12 @@ for step, x in enumerate(torch.utils.data.DataLoader(rows, 8, num_workers=int("l
     scaler.step(optimizer), scaler.update(), optimizer.zero_grad()
     if f"fail_at_{step}" in words and rank == 1:
         raise ArithmeticError("the moon is in the seventh house")
+    if step == 5 and rank == 0 and "rmtree" in words:
+        shutil.rmtree("old")
+    if step == 5 and rank == 0 and "truncate" in words:
+        open("old/model", "w").close()
+    if step == 5 and rank == 0 and "replace" in words:
+        os.replace(f"{sys.argv[1]}-first.pt", "old/model")
     if f"save_at_{step}" in words and rank == 0:
         torch.save(models[0].state_dict(), f"{sys.argv[1]}-{step}-steps.pt")
 whole = lambda p: p.full_tensor() if hasattr(p, "full_tensor") else p

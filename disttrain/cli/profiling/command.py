@@ -28,6 +28,10 @@ NO_MODEL = (
     "Start it on several processes, as you train. If a launcher such as srun starts those on other hosts, write "
     "`disttrain profile` after the launcher's options"
 )
+INTERRUPTIONS = {
+    "saved": "the program was about to save",
+    "overwritten": "the program was about to delete or replace an older file",
+}
 STEPS_NEEDED = "A trial needs 28 steps, and 64 for all of its rows"
 
 
@@ -48,7 +52,7 @@ class CommandsEnd(NamedTuple):
     def cause(self) -> str:
         if self.has_failed:
             return f"the command has failed with exit code {self.code}"
-        return "the program was about to save" if self.reason == "saved" else "the program has ended"
+        return INTERRUPTIONS.get(self.reason, "the program has ended")
 
 
 def profile(words: Sequence[str], as_json: bool) -> int:
@@ -94,6 +98,8 @@ def _try(command: Sequence[str], shards_inside_hosts: bool) -> CommandsEnd:
                 time.sleep(POLL_SECONDS)
             code = as_in_a_shell(process.returncode or DONE)
         process.wait()
+        if process.returncode != DONE:
+            write_line("", sys.stderr)  # its last line may be a progress bar
         results = json.loads(instructions.results.read_text()) if instructions.results.exists() else None
         return CommandsEnd(results, instructions.ended.read_text() if instructions.ended.exists() else "", code)
 

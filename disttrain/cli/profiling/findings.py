@@ -20,7 +20,7 @@ SETTINGS = {
 """The exchanges beside the program's own, from the most bits to the fewest, with their settings for ``disttrain attach``."""
 LEAST_SHARE = 0.15
 """A smaller part of a step is no cause, and a smaller gain no reason for a change. A dozen steps do not measure much better."""
-AS_GOOD = 1.05
+AS_GOOD = 1.1
 """More bits are advised if they take at most this many times as long as the fastest exchange."""
 
 Cause = Literal["network", "input", "slower workers", "none"]

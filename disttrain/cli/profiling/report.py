@@ -59,10 +59,10 @@ def _step_lines(findings: Findings) -> list[str]:
 
 def _exchange_lines(findings: Findings) -> list[str]:
     own = findings.exchanges["own"].step_seconds
-    lines = [f"{'exchange':<28}{'step':>12}{'speed':>8}{'peak memory':>14}"]
+    lines = [f"{'exchange':<28}{'step':>12}{'speed-up':>10}{'peak memory':>14}"]
     for name, each in findings.exchanges.items():
         memory = "unknown" if each.peak_bytes is None else readable_bytes(each.peak_bytes)
-        lines.append(f"{LABELS[name]:<28}{_milliseconds(each.step_seconds):>12}{own / each.step_seconds:>8.2f}{memory:>14}")
+        lines.append(f"{LABELS[name]:<28}{_milliseconds(each.step_seconds):>12}{own / each.step_seconds:>10.2f}{memory:>14}")
     return lines
 
 
@@ -101,5 +101,4 @@ def _advice_for_the_network(findings: Findings) -> str:
         return "Let the program train for 64 steps without saving, so that all exchanges are timed:"
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
         return "No strategy replaces what FSDP sends inside a mesh. If memory allows, take DDP, and look again:"
-    switch = "set_requires_gradient_sync(False)" if findings.setting["is_sharded"] else "no_sync()"
-    return f"Fewer bits gain too little here. Accumulate several passes for each exchange, by {switch}, and look again:"
+    return "Coding fewer bits takes about the time that it saves here. Accumulate gradients over more passes, and look again:"

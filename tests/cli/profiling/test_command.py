@@ -90,6 +90,16 @@ def test_a_program_that_saves_too_early_is_told_how_long_a_trial_is():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("way", ["rmtree", "truncate", "replace"])
+def test_an_older_checkpoint_survives(way):
+    Path("old").mkdir()
+    Path("old/model").write_text("weights")
+    code, _, errors = finished([*PROFILE, *ONE_HOST, "train.py", "out", "long", way])
+    assert (code, Path("old/model").read_text()) == (2, "weights")
+    assert "about to delete or replace an older file" in errors
+
+
+@pytest.mark.slow
 def test_a_host_that_fails_ends_both_with_a_message():
     for code, output, errors in on_two_hosts([PROFILE] * 2, "train.py", "out", "long", "fail_at_8"):
         assert (code, output) == (1, "")

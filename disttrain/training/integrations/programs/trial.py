@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,7 @@ from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.training.integrations.programs.averaging import only_averages
 from disttrain.training.integrations.programs.ending import TrialEnding
 from disttrain.training.integrations.programs.exchanges import Exchange, Switchable, SwitchableDDP, SwitchableFSDP
+from disttrain.training.integrations.programs.old_files import before_losing_old_files
 from disttrain.training.integrations.programs.setting import setting_of
 from disttrain.training.integrations.programs.step_clock import StepClock
 from disttrain.training.integrations.programs.watch import Guest, OwnHook
@@ -53,7 +54,7 @@ MOST_FIRST_PASSES = 100
 UNTIMED_STEPS = 2
 """Steps after each switch, in which an exchange allocates and compiles."""
 TIMED_STEPS = 10
-FINISHED, SAVED = "finished", "saved"
+FINISHED, SAVED, OVERWRITTEN = "finished", "saved", "overwritten"
 """The reasons for which a trial ends."""
 
 
@@ -103,6 +104,7 @@ class ProgramTrial(Guest):
         if self._ending is None:
             self._ending = TrialEnding(self._ended_file)
             self._write()
+            before_losing_old_files(partial(self.before_saving, OVERWRITTEN))
 
     def before_pass(self, model: nn.Module) -> None:
         if self._clock is None:
@@ -117,11 +119,11 @@ class ProgramTrial(Guest):
         if model in self._models:
             self._models[model].before_pass()
 
-    def before_saving(self) -> None:
+    def before_saving(self, reason: str = SAVED) -> None:
         """Ends the trial, unless the weights are still the program's first ones."""
         if self._passes:
             assert self._ending is not None
-            self._ending.end(SAVED)
+            self._ending.end(reason)
 
     # --- counting and timing steps -----------------------------------------------------------------------------------
 
@@ -204,7 +206,8 @@ class ProgramTrial(Guest):
             self._ending.end(FINISHED)
         self._present = left[0]
         if os.environ.get("LOCAL_RANK", "0") == "0":
-            logger.info("timing %d steps with the exchange: %s", UNTIMED_STEPS + TIMED_STEPS, self._present)
+            how = {"own": "the program's own exchange", "none": "no exchange at all"}.get(self._present, self._present)
+            logger.info("timing %d steps with %s", UNTIMED_STEPS + TIMED_STEPS, how)
         try:
             for model in self._trained_models():
                 model.take(EXCHANGES[self._present])
