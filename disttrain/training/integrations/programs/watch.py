@@ -107,16 +107,15 @@ class ModelWatch:
 
     def _wrap_ddps_forward(self) -> None:
         """A module's hook would miss a program that calls ``model.forward``."""
-        original = DistributedDataParallel._pre_forward
+        original: Callable[..., Any] = DistributedDataParallel._pre_forward
         self._sees_ddps_forward = True
 
-        @uncompiled
         @wraps(original)
         def pre_forward(ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
             self._before_ddps_forward(ddp)
             return original(ddp, *args, **kwargs)
 
-        DistributedDataParallel._pre_forward = pre_forward  # type: ignore[method-assign,assignment]
+        DistributedDataParallel._pre_forward = uncompiled(pre_forward)  # type: ignore[method-assign]
 
     def _before_ddps_forward(self, ddp: DistributedDataParallel) -> None:
         if not _is_a_training_pass():
@@ -198,7 +197,7 @@ class LatestScale:
             self._scaler = scaler
             return original(scaler, *args, **kwargs)
 
-        torch.amp.GradScaler.scale = scale  # type: ignore[method-assign]
+        torch.amp.GradScaler.scale = scale  # type: ignore[method-assign,assignment]
 
     def __call__(self, device: torch.device) -> Tensor | float:
         return 1.0 if self._scaler is None else self._scaler.scale(torch.ones((), device=device))
