@@ -28,6 +28,7 @@ if "accelerate" in words:
 elif "fabric" in words:
     import lightning
     fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy="ddp")
+    fabric.launch()
     models = [fabric.setup_module(each) for each in models]
     optimizer, backward = fabric.setup_optimizers(new_optimizer()), lambda loss: fabric.backward(loss)
 else:

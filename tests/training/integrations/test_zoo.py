@@ -1,5 +1,7 @@
 """Real architectures end as under torch's DDP, and learn under the layers."""
 
+import re
+
 import numpy as np
 import pytest
 import torch
@@ -60,7 +62,7 @@ def trained(name, strategy, steps, optimizer="adamw"):
         "state": sha256_of(module.state_dict()),
         "before": before,
         "after": held_out_loss(name, module),
-        "faults": [line for line in said if "differ" in line],
+        "faults": [line for line in said if re.search(r"\bdiffers?\b", line)],
     }
 
 
