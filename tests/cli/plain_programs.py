@@ -78,7 +78,7 @@ dist.destroy_process_group()
 
 
 def on_two_hosts(before, *program, workers=1):
-    """Runs two launchers side by side, which count as two hosts. ``before`` has the words before each of them."""
+    """Runs two launchers side by side, which count as two hosts. ``before`` has the words before each."""
     options = ["--nnodes=2", f"--nproc-per-node={workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
     with ThreadPoolExecutor() as threads:
-        return list(threads.map(finished, [[*before[n], *TORCHRUN, *options, f"--node-rank={n}", *program] for n in range(2)]))
+        return list(threads.map(finished, [[*before, *TORCHRUN, *options, f"--node-rank={n}", *program] for n in range(2)]))

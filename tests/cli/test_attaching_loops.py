@@ -1,12 +1,14 @@
 """``disttrain attach`` before a program with a loop of its own."""
 
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.cli.launch.launchers import finished
-from tests.cli.plain_programs import DISTTRAIN, LOOP, ONE_HOST, on_two_hosts
+from tests.cli.launch.launchers import Launched, finished
+from tests.cli.plain_programs import DISTTRAIN, LOOP, ONE_HOST, TORCHRUN, on_two_hosts
+from tests.hub.store.servers import free_port
 
 ATTACH = [*DISTTRAIN, "attach"]
 
@@ -64,7 +66,7 @@ def test_under_ddp_a_program_ends_with_its_own_weights(words):
 
 @pytest.mark.slow
 def test_a_model_that_is_sharded_over_all_hosts_is_sharded_inside_each():
-    for code, _, errors in on_two_hosts([ATTACH] * 2, "train.py", "out", "fsdp", workers=2):
+    for code, _, errors in on_two_hosts(ATTACH, "train.py", "out", "fsdp", workers=2):
         assert code == 0, errors
         assert "sharded over 2 processes inside a host" in errors
         assert errors.count("averages the model's gradients") == 2
@@ -92,10 +94,23 @@ def test_what_a_loop_cannot_get_is_refused_before_its_first_step(setting, word, 
 
 
 @pytest.mark.slow
-def test_a_host_without_disttrain_is_named():
-    (code, _, errors), _ = on_two_hosts([ATTACH, []], "train.py", "out")
+def test_a_process_without_disttrain_is_named():
+    only_the_first = ["--no-python", "sh", "-c", '[ "$RANK" = 0 ] || unset PYTHONPATH; exec "$@"', "sh", sys.executable]
+    code, _, errors = finished([*ATTACH, *ONE_HOST, *only_the_first, "train.py", "out"])
     assert code
     assert "process 1 of this program runs without disttrain" in errors
+
+
+@pytest.mark.slow
+def test_a_host_that_waits_for_the_others_is_told_what_they_may_lack():
+    options = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    hosts = [Launched([*each, *TORCHRUN, *options, f"--node-rank={n}", "train.py", "out"]) for n, each in enumerate([ATTACH, []])]
+    try:
+        assert any("they may run without disttrain" in line for line in hosts[0].process.stderr)
+    finally:
+        for host in hosts:
+            host.kill()
+            host.end(20)
 
 
 def test_settings_reach_a_process_that_gets_only_the_search_path():

@@ -13,7 +13,11 @@ from disttrain.cli.attaching.layers import layers_of, names_a_strategy
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.training.integrations.attach import SHARDED, attach
 from disttrain.training.integrations.programs.averaging import Averaging
-from disttrain.training.integrations.programs.presence import announce_presence, refuse_absent_processes
+from disttrain.training.integrations.programs.presence import (
+    announce_presence,
+    refuse_absent_processes,
+    reminding_of_the_other_hosts,
+)
 from disttrain.training.integrations.programs.trial import ProgramTrial
 from disttrain.training.integrations.programs.watch import Guest, ModelWatch
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -34,7 +38,8 @@ class InProgram:
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Selects the network interface before the program makes its process group."""
-        prepare_gloo()
+        with reminding_of_the_other_hosts():
+            prepare_gloo()
         original(*args, **kwargs)
         announce_presence()
 

@@ -74,7 +74,7 @@ def test_a_request_to_stop_kills_the_command():
 
 @pytest.mark.slow
 def test_a_save_on_one_host_ends_the_trial_on_both():
-    for code, output, errors in on_two_hosts([[*PROFILE, "--json"]] * 2, "train.py", "out", "long", "save_at_30", "fp16_hook"):
+    for code, output, errors in on_two_hosts([*PROFILE, "--json"], "train.py", "out", "long", "save_at_30", "fp16_hook"):
         assert code == 0, errors
         findings = json.loads(output)
         assert (list(findings["exchanges"]), findings["cut_short"]) == (["own", "none"], "the program was about to save")
@@ -101,14 +101,14 @@ def test_an_older_checkpoint_survives(way):
 
 @pytest.mark.slow
 def test_a_host_that_fails_ends_both_with_a_message():
-    for code, output, errors in on_two_hosts([PROFILE] * 2, "train.py", "out", "long", "fail_at_8"):
+    for code, output, errors in on_two_hosts(PROFILE, "train.py", "out", "long", "fail_at_8"):
         assert (code, output) == (1, "")
         assert "has failed with exit code 1 before the trial was over" in errors
 
 
 @pytest.mark.slow
 def test_a_model_that_is_sharded_over_all_hosts_is_started_twice():
-    for code, output, errors in on_two_hosts([[*PROFILE, "--json"]] * 2, "train.py", "out", "long", "fsdp", workers=2):
+    for code, output, errors in on_two_hosts([*PROFILE, "--json"], "train.py", "out", "long", "fsdp", workers=2):
         assert code == 0, errors
         assert list(json.loads(output)["exchanges"]) == [ALL[0], "exact", *ALL[1:]]
 

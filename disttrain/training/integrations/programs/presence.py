@@ -3,17 +3,34 @@
 The check uses the launcher's store and no collective, because such a process takes no part in it.
 """
 
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 import torch.distributed as dist
 
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.worlds.process.key_value_stores import default_store
 
 SECONDS_AFTER_MEETING = 10.0
 SECONDS_BEFORE_MEETING = 300.0
 """With nccl, a process group is made without waiting for the others, and some may still import or load."""
+SECONDS_TO_REMIND = 20.0
+ADVICE = "put the same disttrain command before the program on every host, or let its launcher pass PYTHONPATH on"
+
+
+@contextmanager
+def reminding_of_the_other_hosts() -> Iterator[None]:
+    """Context for the first meeting of the hosts. There, one that starts late looks like one that runs without disttrain."""
+    text = f"if the other hosts have started, they may run without disttrain: {ADVICE}"
+    reminder = threading.Timer(SECONDS_TO_REMIND, logger.warning, [text])
+    reminder.start()
+    try:
+        yield
+    finally:
+        reminder.cancel()
 
 
 def announce_presence() -> None:
@@ -32,8 +49,7 @@ def refuse_absent_processes(ranks: Iterable[int] | None = None, have_met: bool =
     while not store.check(list(keys.values())):
         absent = [rank for rank, key in keys.items() if not store.check([key])]
         if absent and time.monotonic() > deadline:
-            raise UserError(f"process {absent[0]} of this program runs without disttrain: put the same disttrain command before "
-                            "it on every host, or let the launcher pass PYTHONPATH on to the other hosts")  # fmt: skip
+            raise UserError(f"process {absent[0]} of this program runs without disttrain: {ADVICE}")
         time.sleep(0.1)
 
 
