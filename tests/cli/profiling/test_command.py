@@ -18,7 +18,7 @@ PROFILE = [*DISTTRAIN, "profile"]
 ALL = ["own", "16 bits", "4 bits", "2 bits", "none"]
 TRAINER = """
 import torch, transformers
-model = transformers.GPT2LMHeadModel(transformers.GPT2Config(64, 8, 32, 1, 2))
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=64, n_embd=32, n_layer=1, n_head=2))
 rows = [{"input_ids": each, "labels": each} for each in torch.randint(64, (256, 8))]
 arguments = transformers.TrainingArguments("out", max_steps=99, save_steps=42, gradient_accumulation_steps=2, use_cpu=True)
 transformers.Trainer(model, arguments, train_dataset=rows).train()
