@@ -16,7 +16,7 @@ UNTIMED_STEPS = 5
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--steps", type=int, default=70)
     parser.add_argument("--loading", type=float, default=0.0, help="seconds that the data loader needs for a batch")
     parser.add_argument("--straggling", type=float, default=0.0, help="seconds that worker 1 loses in each forward pass")
     parser.add_argument("--no-exchange", action="store_true", help="keep the gradients, and only wait for the others")
