@@ -28,7 +28,7 @@ from disttrain.training.integrations.comm_hook import CommHookState, comm_hook
 from disttrain.training.integrations.programs.sharded_hook import has_replicas, hook_into_shards
 from disttrain.training.integrations.programs.watch import OwnHook
 
-Exchange = StrategyConfig | Literal["own", "none"]
+TriedExchange = StrategyConfig | Literal["own", "none"]
 
 
 class Switchable(ABC):
@@ -51,7 +51,7 @@ class Switchable(ABC):
     def takes_strategies(self) -> bool:
         return True
 
-    def take(self, exchange: Exchange) -> None:
+    def take(self, exchange: TriedExchange) -> None:
         """Frees the present exchange's state, and goes on with another. All processes must call it, outside backward."""
         self._undo.close()
         gc.collect()

@@ -29,7 +29,7 @@ from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.training.integrations.programs.averaging import only_averages
 from disttrain.training.integrations.programs.ending import TrialEnding
-from disttrain.training.integrations.programs.exchanges import Exchange, Switchable, SwitchableDDP, SwitchableFSDP
+from disttrain.training.integrations.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP, TriedExchange
 from disttrain.training.integrations.programs.old_files import before_losing_old_files
 from disttrain.training.integrations.programs.setting import setting_of
 from disttrain.training.integrations.programs.step_clock import StepClock
@@ -39,7 +39,7 @@ from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.memory import peak_since_reset, reset_peak_memory
 from disttrain.worlds.process.rendezvous import prepare_gloo
 
-EXCHANGES: dict[str, Exchange] = {
+EXCHANGES: dict[str, TriedExchange] = {
     "own": "own",
     "none": "none",
     "4 bits": QuantizedConfig(bits=4),
