@@ -2,7 +2,7 @@
 
 import pytest
 
-from disttrain.cli.attaching.instructions import Instructions
+from disttrain.cli.attaching.layers import layers_of
 from disttrain.cli.launch import worker
 from disttrain.compression import ScaledSign
 from disttrain.core.errors import UserError
@@ -53,7 +53,7 @@ def test_nothing_is_said_if_no_default_changes(load, strategy):
 
 
 def before_a_command():
-    return Instructions(["strategy=co2", "strategy.period=8"], None, None, "").layers().strategy, {}
+    return layers_of(["strategy=co2", "strategy.period=8"]).strategy, {}
 
 
 @pytest.mark.parametrize("arguments", [lambda: ("co2", {"period": 8}), lambda: (CO2Config(period=8), {}), before_a_command])
