@@ -100,7 +100,7 @@ class CommonSteps:
         self._watches_collectives = watches
 
     def _before_collective(self) -> None:
-        """Those of other threads, such as a checkpoint's, have no place in the loop's order. On a GPU, backward has another."""
+        """Notes a collective of the loop. Those of backward and of other threads have no place in its order."""
         if threading.current_thread() is self._thread and torch._C._current_graph_task_id() < 0:
             self._tell(LoopMove.COLLECTIVE)
 
