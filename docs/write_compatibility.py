@@ -33,7 +33,7 @@ NOTES = """
   for rounds and gossip.
 - **DeepSpeed and FSDP1** are refused: take [FSDP2's settings for your stage](sharding.md#from-deepspeed-or-fsdp1).
 - **`auto`** is `thin_link` with rounds that fit the link. If the link carries about 2 bits for each parameter and step, or more,
-  it averages gradients instead, but not in elastic runs, or between unequal sharded hosts.
+  it averages gradients instead, except in elastic runs and [a few other cases](strategies.md#let-auto-choose).
 - **Federated algorithms** are not strategies. They run [from a config](federated.md) or
   [by `federate`](federated.md#your-own-model), between real sites or simulated, and not under `Run` or `attach`.
 """
