@@ -67,7 +67,7 @@ class TrainingConfig(Config):
     """Steps in the whole run."""
     epochs: Annotated[float, Field(gt=0, le=1e9)] | None = None
     """Passes over the training data, in place of steps. They are converted to steps of batch_size samples at the start, so hosts
-    that join an elastic run make it longer. null: steps count."""
+    that join an elastic run add passes. null: steps count."""
     batch_size: Count = 16
     """Samples per step, of all workers together; in an elastic run, of the first host's. A sample of text is a sequence."""
     gradient_accumulation: Count = 1
@@ -80,14 +80,14 @@ class TrainingConfig(Config):
     not possible. equal: all make every step. Lists are as for shares."""
     sharding: Literal["none", "fsdp"] = "none"
     """fsdp: several processes are one worker, and each holds a part of the model, its gradients and all state. Under ddp these
-    are all processes; under a strategy with rounds, those of a host. Hosts of an elastic run may differ in it."""
+    are all processes; under any other strategy, those of a host. Hosts of an elastic run may differ in it."""
     own_data: bool = False
     """Each host trains and validates on data of its own, and counts by its number of training samples. false: all hosts must have
     the same data, which they divide."""
     precision: Literal["auto", "fp32", "bf16", "fp16"] = "auto"
-    """The format in which forward and backward compute. Parameters and optimizer state are always fp32. auto: bf16 on GPUs from
-    Ampere on, fp16 with a GradScaler on a T4, V100 or RTX 20, and otherwise fp32. Hosts may differ in it. GPUs multiply fp32
-    matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set."""
+    """The format in which forward and backward compute. Trained parameters and optimizer state keep theirs, usually fp32.
+    auto: bf16 on GPUs from Ampere on, fp16 with a GradScaler on a T4, V100 or RTX 20, and otherwise fp32. Hosts may differ in it.
+    GPUs multiply fp32 matrices in TF32, with a mantissa of 10 bits, unless NVIDIA_TF32_OVERRIDE=0 is set."""
     compile: bool = False
     """Compile the model with torch.compile. Steps are faster, after a first one of some minutes. This needs a C++ compiler."""
     clip_norm: Annotated[float, Field(gt=0)] | None = 1.0
@@ -102,7 +102,7 @@ class TrainingConfig(Config):
     """Allow only operations whose results are always the same. On GPUs, a resumed run is bitwise identical only with this, and
     steps are slower. An operation without such a version ends the run."""
     initial_weights: PathText | None = None
-    """Start from these weights: a run's folder or a .safetensors file. null: random weights."""
+    """Start from these weights: a run's folder or a .safetensors file. null: the model's own, pretrained or random."""
     trainable: tuple[Text, ...] = ()
     """Train only the parameters with these names, or patterns such as "*norm*", and freeze all others. []: train all."""
     resume: Literal["never", "auto"] = "never"

@@ -191,7 +191,10 @@ class Handle:
         self._started().merge_average(average)
 
     def exported(self) -> AbstractContextManager[None]:
-        """Returns a context in which the module holds the weights that all workers share. It waits for no other worker."""
+        """Returns a context in which the module holds the weights that all workers share. It waits for no other worker.
+
+        Under gossip, workers share no weights before the end, so the module keeps its own.
+        """
         return self.attached.exported()
 
     def state_dict(self) -> dict[str, Any]:

@@ -87,7 +87,7 @@ def compare(
         link: The bandwidth of each worker's link, such as 10mbit. Default: strategy.link, else 100mbit.
         latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
         step_time: How long a real worker takes for a step, such as 150ms. Default: it is measured here.
-        row: A strategy, an optimizer or both, with any settings, such as 'co2 cosmos period=24'. Give it once for each row.
+        row: A strategy, an optimizer or both, with any settings, such as 'gossip cosmos period=8'. Give it once for each row.
             alone and ddp are always rows. Default: cosmos, ef21, econtrol, co2, gossip, fedamd, auto, average_once, and the
             config's own strategy.
         steps: The steps of each training. Default: the config's, but at most 256.

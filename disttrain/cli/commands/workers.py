@@ -44,7 +44,8 @@ def train(
             itself.
         listen: Where this host serves that hub: one of its addresses, such as 10.0.0.1, 10.0.0.1:4242 or [2001:db8::1]:4242.
         min_workers: An elastic run waits while it has fewer workers.
-        stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on.
+        stop_with_first_host: If an elastic run loses this host, the others save and stop. Otherwise they go on, unless the
+            hub is lost with it.
         name: The name under which an elastic run knows this host. Default: its working folder and its own name.
     """
     by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ

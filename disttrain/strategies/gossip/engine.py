@@ -356,7 +356,7 @@ class GossipConfig(StrategyConfig):
     topology: TopologyConfig = BaseGraphConfig()
     """The topology: which workers exchange models in a round."""
     communication: CommunicationConfig = AlwaysConfig()
-    """The schedule: in which rounds they do."""
+    """The schedule: in which rounds workers exchange models."""
     period: int = Field(1, ge=1)
     """Local steps in a round."""
     merge: bool = True

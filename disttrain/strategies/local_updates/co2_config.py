@@ -39,8 +39,8 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     runs: ClassVar = CO2
     state_depends_on: ClassVar = ("keeps_progress", "fits_link")
     keeps_progress: bool = True
-    """Whether a worker keeps what it has learned while that is on its way. false: it begins each round at the common model, as in
-    the paper. That is the default if you set period, outer_lr, outer_momentum, penalty or clip. It changes other defaults, to
+    """Whether a worker keeps the progress that it makes during an exchange. false: it begins each round at the common model, as
+    in the paper. That is the default if you set period, outer_lr, outer_momentum, penalty or clip. It changes other defaults, to
     fits_link=false period=12 compressor.name=identity outer_momentum=0.2 penalty=gap group_size=1."""
     fits_link: bool = True
     """Lengthen the rounds until they hide the exchange, and shorten them again. The weights then depend on the clock."""
