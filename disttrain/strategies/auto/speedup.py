@@ -57,8 +57,8 @@ PERIODS = (8, 38, 113)
 """The periods at which the shares were measured."""
 SHARES: Mapping[str, tuple[float, ...]] = {
     "adamw": (0.78, 0.56, -0.26),
-    "muon": (0.91, 0.76, 0.11),
-    "cosmos": (0.72, 0.64, -0.06),
+    "muon": (0.94, 0.75, 0.11),
+    "cosmos": (0.78, 0.69, -0.06),
 }
 """The shares at ``PERIODS``, as the mean of the tasks. Other optimizers count as AdamW."""
 MEASURED_STEPS = 256
