@@ -28,7 +28,8 @@ def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-
 def places_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
     """Returns each parameter's part of the bucket's buffer, flat."""
     sizes = [as_reals(parameter).numel() for parameter in bucket.parameters()]
-    return list(bucket.buffer().split(sizes))
+    reals = as_reals(bucket.buffer()).view(-1)  # in torch 2.9, the buffer of complex gradients is itself complex
+    return list(reals.split(sizes))
 
 
 class SavedBuckets:
