@@ -162,9 +162,10 @@ def emulate(
 ) -> int:
     """Train over worker processes of this host, each in a network namespace of its own, joined by links of the given bandwidth.
 
-    Linux and root only. Bandwidth is emulated; latency and loss are not. Leaves nothing behind, however it ends.
+    Linux and root only. Bandwidth is emulated; latency and loss are not. It removes its network, however it ends.
 
-    In place of a config, takes a Python script of your own, with its arguments. Its process group has to use gloo.
+    In place of a config, takes a Python script of your own, whose arguments follow --. Its process group has to use gloo.
+    Only the first worker prints to the terminal; the others' output is in runs/NAME/logs.
 
     Args:
         bandwidth: Of each worker's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each worker.
