@@ -1,7 +1,16 @@
 """Lets Trainers shard on CPUs, and hashes their weights."""
 
+from importlib.metadata import version
+
+import pytest
+from packaging.version import Version
+
 from disttrain.core.dtensors import gathered
 from disttrain.core.hashes import sha256_of
+
+needs_a_trainer_with_fsdp2 = pytest.mark.skipif(
+    Version(version("transformers")) < Version("5.10"), reason="a Trainer's fsdp=True means FSDP2 from transformers 5.10 on"
+)
 
 
 def let_accelerate_shard_on_cpus():

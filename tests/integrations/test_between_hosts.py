@@ -19,7 +19,7 @@ from disttrain.training.checkpoint.state import TrainingState
 from tests.hosts import PORT, internet as internet
 from tests.integrations.fixed_sites import sharded, weights_of
 from tests.integrations.hosts import TEXT, llama, quiet, rank, said, tokenizer
-from tests.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus
+from tests.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus, needs_a_trainer_with_fsdp2
 from tests.integrations.sites import loss_of, network
 from tests.integrations.trainers import trainer
 from tests.optim.sharded_modules import mesh_of
@@ -265,6 +265,7 @@ def trainers_in_turn(folder, shards, optimizer, settings):
     ],
     ids=["adamw", "late", "quantized"],
 )
+@needs_a_trainer_with_fsdp2
 def test_a_sharded_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwise(launched, tmp_path, optimizer, settings):
     found = launched(4, trainers_in_turn, tmp_path, True, optimizer, settings)
     assert len({each for digests, *_ in found for each in digests}) == 1
