@@ -65,7 +65,7 @@ MEASURED_STEPS = 256
 """The steps of the shortest measured runs. In a run a quarter as long, we assume the share of twice the period."""
 FEWEST_ROUNDS = 6
 """Runs with fewer rounds do not enter ``SHARES``: they are much like averaging once, which only fine-tuning tolerates."""
-MORE_WORKERS = 0.15
+MORE_WORKERS = 0.18
 """The share is lower by this for each doubling beyond two workers."""
 MANY_WORKERS = 0.15
 """The share is lower by this much more for each doubling beyond eight. Both fit `simulations/benchmarks/many_sites_loss.py`."""
