@@ -29,6 +29,12 @@ def test_each_method_has_its_best_rate_but_quantized_has_ddps(tmp_path, has_rewa
     assert [cell.split()[0] for cell in cells[3:]] == ["0.90", "0.80", "0.50", "−0.50"]
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_error_of_a_share_leaves_out_what_a_seed_does_to_all_methods(sign):
+    alone, ddp, ours = ([sign * score for score in each] for each in ([20, 50], [10, 40], [11, 43]))
+    assert tables.share_with_error(alone, ddp, ours) == pytest.approx((0.8, 0.1))
+
+
 def test_stored_outcomes_need_no_training(tmp_path):
     path = tmp_path / "outcomes.jsonl"
     scores = Study(path, parabola).scores(TASKS[2], DDP)
@@ -37,11 +43,9 @@ def test_stored_outcomes_need_no_training(tmp_path):
         Study(path).scores(TASKS[2], ALONE)
 
 
-def test_the_page_has_the_stored_outcomes():
-    page = (ROOT / "docs/benchmarks.md").read_text()
-    shown = [task for task in TASKS if f"| {task.title} |" in page]
-    assert shown
-    assert tables.shares(Study(), shown) in page
+@pytest.mark.parametrize("table", [tables.shares, tables.noise])
+def test_the_page_has_the_stored_outcomes(table):
+    assert table(Study(), TASKS) in (ROOT / "docs/benchmarks.md").read_text()
 
 
 @pytest.mark.slow

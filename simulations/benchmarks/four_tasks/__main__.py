@@ -5,6 +5,7 @@
 gains     The sizes of the tasks, and what torch's DDP on two workers gains over one worker.
 shares    The share of that gain that quantized, econtrol, co2 and gossip keep.
 rates     The learning rate of each method.
+noise     quantized with ten seeds, in the tasks in which it keeps less than 0.95 with three.
 
 Workers are real processes, and get their strategy by disttrain.attach. Rates are tuned on one seed, and measured on three others.
 

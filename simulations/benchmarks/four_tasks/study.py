@@ -3,7 +3,7 @@
 import json
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from simulations.benchmarks.four_tasks.training import DDP, Outcome, Task, Training
@@ -27,10 +27,10 @@ class Study:
         lines = path.read_text().splitlines() if path.exists() else []
         self._scores: dict[str, float] = {each["training"]: each["score"] for each in map(json.loads, lines)}
 
-    def scores(self, task: Task, method: str) -> list[float]:
+    def scores(self, task: Task, method: str, seeds: Sequence[int] = SEEDS) -> list[float]:
         """Returns a method's scores at its rate, on the seeds that no tuning sees."""
         rate = self.rate(task, method)
-        return [self.score(Training(task, method, rate, seed)) for seed in SEEDS]
+        return [self.score(Training(task, method, rate, seed)) for seed in seeds]
 
     def rate(self, task: Task, method: str) -> float:
         """Searches in factors of 2, and then tries √2 on both sides of the best. ``quantized`` keeps DDP's rate."""
