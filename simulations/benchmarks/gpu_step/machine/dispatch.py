@@ -333,12 +333,13 @@ def install() -> None:
     """Enters the mode for good, in this thread and in all later ones."""
     _guard.__enter__()
     torch._C._set_only_lift_cpu_tensors(True)  # torch.tensor(…, device="cuda") then copies in our sight
-    Dispatch().__enter__()
+    mode = Dispatch()  # in_the_mode keeps it alive: torch 2.9 crashes when it suspends a mode to which Python has no reference
+    mode.__enter__()
     bootstrap = threading.Thread._bootstrap_inner
 
     def in_the_mode(thread: threading.Thread) -> None:
         torch._C._set_only_lift_cpu_tensors(True)
-        torch._C._push_on_torch_dispatch_stack(Dispatch())
+        torch._C._push_on_torch_dispatch_stack(mode)
         bootstrap(thread)
         torch._C._pop_torch_dispatch_stack(None)
 
