@@ -49,7 +49,7 @@ def test_the_small_installation_of_the_manual_trains(tmp_path):
 
 def test_a_folder_of_wheels_has_all_that_a_host_without_internet_needs(tmp_path):
     pip, wheels, report = [sys.executable, "-m", "pip", "--quiet"], tmp_path / "wheels", tmp_path / "report.json"
-    package = f"disttrain[hf] @ git+file://{ROOT}"
+    package = f"disttrain[hf] @ git+file://localhost{ROOT}"  # pip 23 refuses a URL without a host here.
     subprocess.run([*pip, "wheel", "-w", wheels, "--constraint", ROOT / "constraints.txt", package], check=True)
     on_a_new_host = ["--dry-run", "--ignore-installed", "--report", report]
     subprocess.run([*pip, "install", "--no-index", "--find-links", wheels, *on_a_new_host, "disttrain[hf]"], check=True)
