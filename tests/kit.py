@@ -266,8 +266,9 @@ def _clean_up(settings: Settings, inventory: Inventory) -> bool:
     settings.restore()
     disconnect()
     signal.alarm(0)
+    is_fit = inventory.change() is None
     gc.freeze()  # what the case has imported
-    return inventory.change() is None
+    return is_fit
 
 
 def _write(path: Path, content: bytes) -> None:

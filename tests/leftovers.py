@@ -15,6 +15,7 @@ from contextlib import suppress
 import psutil
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.worlds.process import rendezvous, shutdown
@@ -92,6 +93,8 @@ class Inventory:
                 return f"{name} was imported, and may be patched"
         if _switches() != self._switches:
             return "a switch of torch is set"
+        if any(issubclass(type(each), DeviceMesh) for each in gc.get_objects()):
+            return "torch has cached a device mesh, and would give it to the next case with its old rank and groups"
         deadline = time.monotonic() + THREADS_SECONDS
         while self._thread_ids() - self._threads - {thread.native_id for thread in _wait_watchers()}:
             if time.monotonic() > deadline:

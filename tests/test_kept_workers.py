@@ -6,6 +6,8 @@ import threading
 
 import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
 from disttrain.worlds import TorchWorld
 from tests.kit import WorkerFailed, _kill
@@ -80,3 +82,16 @@ def test_a_failure_ends_the_whole_group(launched):
     with pytest.raises(WorkerFailed, match="worker 0 finished"):
         launched(2, fails_on_worker_1)
     assert not set(launched(2, os.getpid)) & set(before)
+
+
+def gathers_zeros_like_a_shard(world, num_other_groups):
+    for _ in range(num_other_groups):
+        dist.new_group()
+    mesh = DeviceMesh.from_group(dist.new_group(), "cpu")
+    shard = DTensor.from_local(torch.ones(2), mesh, [Shard(0)])
+    return torch.zeros_like(shard).full_tensor().tolist()
+
+
+def test_a_case_does_not_get_the_mesh_that_torch_has_cached_in_an_earlier_one(workers):
+    for num_other_groups in (1, 0):  # so that the meshes are equal, and their groups have different names
+        assert workers(2, gathers_zeros_like_a_shard, num_other_groups) == [[0] * 4] * 2

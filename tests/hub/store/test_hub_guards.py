@@ -213,7 +213,9 @@ def test_connections_without_a_token_give_way_to_members(scene_with, limit):
     assert is_closed(idle[0])
 
 
-def test_no_request_breaks_the_hub_or_gets_a_token_logged(scene, caplog):
+def test_no_request_breaks_the_hub_or_gets_a_token_logged(request, caplog):
+    of_earlier_tests = set(threading.enumerate()) - {threading.current_thread()}  # such as a coordinator that is about to end
+    scene = request.getfixturevalue("scene")
     parts = st.sampled_from(["/", "..", "a", "%", "%00", "?", "wait=", "nan", "-1", "0", "&", "#", "ä", "\\", " ", "\x00", ROOT])
     headers = ["", "Content-Length: -1\r\n", "Content-Encoding: gzip\r\nContent-Length: 1\r\n", "Upgrade: websocket\r\n", ":\r\n"]
 
@@ -225,4 +227,5 @@ def test_no_request_breaks_the_hub_or_gets_a_token_logged(scene, caplog):
 
     answers()
     assert scene.ask("GET", "run", token=scene.line.secret.token + "\x01")[0] == 400
-    assert not caplog.text
+    earlier = {(thread.ident, thread.name) for thread in of_earlier_tests}
+    assert not [record for record in caplog.records if (record.thread, record.threadName) not in earlier]

@@ -210,6 +210,7 @@ def extra_memory(world):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.new_processes  # An earlier run may have told the allocator to keep freed memory.
 def test_blocks_are_sharded_one_after_another(workers):
     assert max(workers(2, extra_memory)) < 0.8  # the anchor and the vector of shards need half each, when the whole is gone
 
