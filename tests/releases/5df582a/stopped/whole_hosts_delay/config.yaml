@@ -1,0 +1,89 @@
+# written by disttrain 0.4.0, format 12
+imports: []
+model:
+  name: mlp
+  hidden: [13, 9]
+  activation: gelu
+  dropout: 0.0
+  norm: none
+data:
+  name: digits
+  validation_ratio: 0.2
+partition:
+  name: none
+objective:
+  name: classification
+optimizer:
+  name: adamw
+  lr: 0.01
+  roles: {}
+  betas: [0.9, 0.95]
+  eps: 1e-08
+  weight_decay: 0.1
+  fused: null
+schedule:
+  name: constant
+  warmup_ratio: 0.0
+strategy:
+  name: econtrol
+  buffers: local
+  guard: true
+  find_unused_parameters: false
+  group_size: null
+  delay: 1
+  delay_after: 4
+  compressor:
+    name: row_column
+    bits: 2
+  feedback:
+    name: econtrol
+    eta: null
+  reducer: auto
+  warmup_steps: 0
+federated: null
+training:
+  steps: 24
+  epochs: null
+  batch_size: 8
+  gradient_accumulation: 1
+  shares: equal
+  pace: equal
+  sharding: none
+  own_data: false
+  precision: auto
+  compile: false
+  clip_norm: 1.0
+  validate_every: 0
+  validation_batches: 1
+  seed: 0
+  deterministic: false
+  initial_weights: null
+  trainable: []
+  resume: never
+  stop_after: 13
+checkpoint:
+  every: 500
+  keep: 2
+  best: null
+  best_is: null
+recording:
+  log_every: 10
+  report: false
+  wandb: null
+  tensorboard: false
+  trace: false
+  trace_from: 0
+  trace_steps: 50
+run:
+  name: whole_hosts_delay
+  directory: stopped/whole_hosts_delay
+launch:
+  backend: auto
+  interface: null
+  threads: null
+  timeout: 300s
+  debug: false
+  device: auto
+  emulated_step_time: null
+  emulated_sample_time: null
+  emulated_speeds: []
