@@ -22,7 +22,7 @@ preload(
     "disttrain.hub.sites.joining",
     *strategies.modules.values(),
     "disttrain.recording.report",
-    "disttrain.driver.sharded.in_groups",
+    "disttrain.training.worker.inner_fsdp",
     "disttrain.driver.optimizers.zero",
     "disttrain.launch.worker",
     "disttrain.federated.consortium.owner_command",

@@ -30,7 +30,7 @@ from disttrain.driver.ddp.join import CatchUpHook
 from disttrain.driver.ddp.switches import check_for_gradients, check_own_hook, has_sparse_gradients, own_hook_of
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.copies import merge_average
-from disttrain.driver.model_state.weights import in_16_bits, is_quantized, rounding_warning
+from disttrain.driver.model_state.in_vector import in_16_bits, is_quantized, rounding_warning
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS as WARM_UP_STEPS
 from disttrain.driver.stepping import Stepping, followed as followed
 from disttrain.strategies.anywhere import world_for

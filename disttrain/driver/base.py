@@ -21,18 +21,18 @@ from disttrain.core.errors import UserError
 from disttrain.core.parameters import ParameterVector
 from disttrain.core.wrapping import replaced
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.driver.common_steps import CommonSteps
 from disttrain.driver.ddp.hook import GradientHook
 from disttrain.driver.ddp.switches import DDPSwitches
-from disttrain.driver.late_sending import LateSending
 from disttrain.driver.model_state.buffer_broadcast import BufferWatch
 from disttrain.driver.model_state.buffers import RunningStatistics
-from disttrain.driver.model_state.weights import TrainedWeights
+from disttrain.driver.model_state.in_vector import TrainedWeights
 from disttrain.driver.optimizers.accumulation import Accumulation
 from disttrain.driver.optimizers.loss_scaling import LossScaling
-from disttrain.driver.optimizers.trial_steps import TrialSteps
+from disttrain.driver.routes.common_steps import CommonSteps
+from disttrain.driver.routes.in_step import StepGradients
+from disttrain.driver.routes.late_sending import LateSending
+from disttrain.driver.routes.trial_steps import TrialSteps
 from disttrain.driver.status import StatusExchange
-from disttrain.driver.step_gradients import StepGradients
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds.drift import STEPS_BETWEEN, Drift, samples_of

@@ -18,7 +18,7 @@ from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import given_pace
 from disttrain.driver.handshake import compare_optimizers, handshake_for_attach
 from disttrain.driver.model_function import model_metadata, refuse_other_function
-from disttrain.driver.step_gradients import OWN_GRADIENT
+from disttrain.driver.routes.in_step import OWN_GRADIENT
 from disttrain.integrations.request import Request
 from disttrain.integrations.unwrapping import innermost
 from disttrain.strategies import Strategy, StrategyConfig

@@ -17,7 +17,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.driver.ddp.switches import shares_buffers
 from disttrain.driver.model_state.buffer_broadcast import BufferWatch, places_of_buffers
-from disttrain.driver.step_gradients import norm_of_the_mean
+from disttrain.driver.routes.in_step import norm_of_the_mean
 from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.anywhere import world_for

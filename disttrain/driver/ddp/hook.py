@@ -23,8 +23,8 @@ from torch.optim import Optimizer
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
-from disttrain.driver.gradient_jobs import GradientJobs, least_entries
-from disttrain.driver.model_state.weights import ExtraParameters
+from disttrain.driver.model_state.in_vector import ExtraParameters
+from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.coding_time import timed_event

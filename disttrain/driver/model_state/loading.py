@@ -3,7 +3,7 @@
 ``load_state_dict`` counts as a load at any time. Other writes, such as ``copy_``, do so only before the first step and after the
 last one. In between they count as training progress, as clamping must: see ``constraints.py``.
 
-A strategy with rounds sends how far the weights have moved, and would take a load for such a move. So ``weights.py`` asks the
+A strategy with rounds sends how far the weights have moved, and would take a load for such a move. So ``in_vector.py`` asks the
 classes here, and restarts the strategy after a load. The *vector* is the flat tensor of all trained parameters.
 """
 

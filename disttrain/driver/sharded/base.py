@@ -17,7 +17,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import lay_out
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS
+from disttrain.driver.model_state.in_vector import NO_MORE_PARAMETERS
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.state import Pieces
 from disttrain.strategies.base import Strategy

@@ -19,13 +19,13 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.late_sending import LateSending
+from disttrain.driver.routes.in_step import StepGradients
+from disttrain.driver.routes.late_sending import LateSending
 from disttrain.driver.sharded.base import ShardedBase
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.shard_gradients import BackwardGradients, ShardGradients
 from disttrain.driver.sharded.trial_steps import ShardedTrialSteps, TrialStepsOfShards
-from disttrain.driver.step_gradients import StepGradients
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.delayed import Delayed

@@ -30,9 +30,9 @@ from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.gradient_jobs import GradientJobs
+from disttrain.driver.routes.gradient_jobs import GradientJobs
+from disttrain.driver.routes.in_step import OWN_GRADIENT, StepGradients
 from disttrain.driver.sharded.own_shards import OwnShards
-from disttrain.driver.step_gradients import OWN_GRADIENT, StepGradients
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.shards import placed_like
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import sha256_of
 from disttrain.driver.model_state.constraints import write_lifetime_steps
-from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE
+from disttrain.driver.model_state.in_vector import LOADED_IN_THE_MIDDLE
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.sharded.routing import ShardedRouting

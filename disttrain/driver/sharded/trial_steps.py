@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.optimizers.trial_steps import Named, TrialSteps
+from disttrain.driver.routes.trial_steps import Named, TrialSteps
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.strategies.base import Strategy

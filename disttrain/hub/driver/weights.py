@@ -7,7 +7,7 @@ more parameters.
 from collections.abc import Callable
 
 from disttrain.core.errors import UserError
-from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, NO_MORE_PARAMETERS, TrainedWeights
+from disttrain.driver.model_state.in_vector import LOADED_IN_THE_MIDDLE, NO_MORE_PARAMETERS, TrainedWeights
 
 
 class ElasticWeights(TrainedWeights):

@@ -14,7 +14,7 @@ from disttrain.compression.reducers import TwoPhase
 from disttrain.compression.stacks import FLAT, LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, Stacking
 from disttrain.compression.vector_passes import OTHER_PIECES
 from disttrain.core.parameters import Layout, Unit
-from disttrain.driver.gradient_jobs import least_entries
+from disttrain.driver.routes.gradient_jobs import least_entries
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.compressed import CompressedConfig
 from disttrain.strategies.every_step import InGroupsConfig

@@ -44,7 +44,7 @@ def assemble(
     inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
     with users_mistakes():
         if inner == "fsdp":
-            from disttrain.driver.sharded.in_groups import attach_sharded  # takes half a second to import
+            from disttrain.training.worker.inner_fsdp import attach_sharded  # takes half a second to import
 
             refuse_to_shard(config, optimizer, scaler)
             assert isinstance(strategy, LocalUpdates)

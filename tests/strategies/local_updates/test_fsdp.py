@@ -196,7 +196,7 @@ class Deep(nn.Module):
 
 def extra_memory(world):
     """The most memory that sharding needs besides the module, as a share of the module's."""
-    from disttrain.driver.sharded.in_groups import attach_sharded
+    from disttrain.training.worker.inner_fsdp import attach_sharded
 
     def most_bytes():
         return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])

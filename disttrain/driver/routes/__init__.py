@@ -1,0 +1,11 @@
+"""The routes by which a step's gradients reach a strategy. A driver has one, which is chosen when the strategy is attached.
+
+Begin with `base.py`, the interface. Gradients leave
+
+- in backward, by DDP's hook (`../ddp/hook.py`) or after FSDP's reduction (`../sharded/shard_gradients.py`). Both collect them in
+  `gradient_jobs.py`, and `repeats.py` notices a loop that sends the same sum in every pass;
+- in the optimizer's step (`in_step.py`), through a hub or a relay;
+- a step late (`delayed.py`), with the help of `trial_steps.py`, `late_sending.py` and `common_steps.py`.
+
+`chosen.py` serves ``auto``, which changes between these.
+"""
