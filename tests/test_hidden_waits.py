@@ -24,7 +24,6 @@ ALLOWED = {
     "compression/server_errors.py cpu": 1,  # for a checkpoint
     "compression/vector_passes.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
-    "compression/peers.py tolist": 2,  # of a topology, which is on the host
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
     "tasks/objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
@@ -41,6 +40,7 @@ ALLOWED = {
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/local_updates/period_fitting.py tolist": 2,  # of tensors on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
+    "strategies/gossip/peers.py tolist": 2,  # of a topology, which is on the host
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
     "training/script/batches.py tolist": 1,  # of indices on the host

@@ -20,7 +20,6 @@ from disttrain.compression import (
     TopK,
     zeros,
 )
-from disttrain.compression.bounded_mean import bounded_mean
 from disttrain.core.parameters import FlatParameters, lay_out
 from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
@@ -28,6 +27,7 @@ from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
+from disttrain.worlds.bounded_mean import bounded_mean
 from tests.compression.vectors import SEEDS, gaussian
 from tests.parity import STEPS as PARITY_STEPS, build_model, build_optimizer, compare, record
 

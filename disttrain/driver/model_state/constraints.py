@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import pack, unpack
-from disttrain.compression.bounded_mean import guarded_mean
 from disttrain.core.norms import scale_of
 from disttrain.core.parameters import Unit
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.bounded_mean import guarded_mean
 from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
 from disttrain.worlds.world import Lane, World
 

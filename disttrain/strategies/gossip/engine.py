@@ -21,8 +21,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.bounded_mean import sent_entries
-from disttrain.compression.peers import Peers
 from disttrain.compression.vector_parts import SentParts, Uncut, VectorParts
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import MERGED, StrategyConfig, share_of_ddp
@@ -35,6 +33,7 @@ from disttrain.strategies.gossip.communication import (
     active_pairs,
     squared_length,
 )
+from disttrain.strategies.gossip.peers import Peers
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.strategies.topology import (
@@ -45,6 +44,7 @@ from disttrain.strategies.topology import (
     TopologyConfig,
     check_keeps_mean,
 )
+from disttrain.worlds.bounded_mean import sent_entries
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World

@@ -7,13 +7,13 @@ import torch
 from hypothesis import given, strategies as st
 from torch import nn
 
-from disttrain.compression.staged_mean import mean_in_stages
 from disttrain.core.parameters import ParameterVector
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.hub.worlds.elastic_world import ElasticWorld
 from disttrain.hub.worlds.gathering_world import Participant
 from disttrain.hub.worlds.recorded_world import RecordedWorld
 from disttrain.strategies import RareGossipConfig
+from disttrain.strategies.gossip.staged_mean import mean_in_stages
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.messages import PLAIN, Header, Update
 from tests.hub.store.memory import MemoryBucket, MemoryObjects, MemoryStore

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from disttrain.compression.bounded_mean import mean_between
+from disttrain.worlds.bounded_mean import mean_between
 from disttrain.worlds.messages import PLAIN, Header, Message, Result
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World

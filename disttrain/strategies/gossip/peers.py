@@ -15,15 +15,15 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from disttrain.compression.bounded_mean import bounded_mean
-from disttrain.compression.staged_mean import mean_in_stages
+from disttrain.strategies.gossip.staged_mean import mean_in_stages
+from disttrain.worlds.bounded_mean import bounded_mean
 from disttrain.worlds.messages import Attendance, Header, Message, Result, Vectors, length_of
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
 
 class WeightedRound(Protocol):
-    """The part of ``topology.Mixing`` that is needed here. This package must not import the strategies.
+    """The part of ``topology.Mixing`` that is needed here.
 
     It is the graph of one gossip step: worker i receives from ``senders[i]``, and gives their models the ``weights[i]``.
     """
