@@ -15,7 +15,7 @@ ORDER_OF_ADD_ONS = [
     {"training.checkpoint"},
     {"config"},
     {"federated"},
-    {"tasks", "templates"},
+    {"tasks", "templates", "ray_support"},
     {"hub.sites"},
     {"hub.driver", "privacy"},
     {"hub.worlds"},

@@ -17,6 +17,7 @@ KNOW_TORCH_DISTRIBUTED = (
     "privacy/",
     "trainers/",
     "tools/programs/",
+    "tools/link_speed.py",
     "launch/",
 )
 ASKED_FOR_BY_AN_ARGUMENT = {

@@ -33,9 +33,9 @@ from disttrain.launch.supervision import (
     log_stems,
     start_until_final,
 )
+from disttrain.ray_support.cluster import ActorLost, joined, missing, result_of
 from disttrain.templates import own_or_example
 from disttrain.worlds.process.rank_info import RankInfo, others, refuse_torchrun
-from disttrain.worlds.process.ray_cluster import ActorLost, joined, missing, result_of
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, WorkerOutcome, leave
 from disttrain.worlds.process.start import threads_asked_for
 

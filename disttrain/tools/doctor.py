@@ -48,7 +48,7 @@ def doctor(as_json: bool) -> int:
             _print_finding(finding)
     links: list[Any] = []
     if info.world_size > 1 and launcher.ok:
-        from disttrain.worlds.process.link_speed import meet_and_measure
+        from disttrain.tools.link_speed import meet_and_measure
 
         try:
             links, failures = meet_and_measure(info)

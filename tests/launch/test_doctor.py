@@ -12,7 +12,7 @@ import pytest
 from disttrain.core.errors import install_hint
 from disttrain.tools import doctor as checks
 from disttrain.tools.doctor import doctor
-from disttrain.worlds.process.link_speed import interfaces, measure, pairs
+from disttrain.tools.link_speed import interfaces, measure, pairs
 from tests.launch.launchers import FOREIGN, MPIEXEC, ROOT, TORCHRUN, finished
 
 SHAPED = """

@@ -31,6 +31,7 @@ from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import BlockEngine, EngineFailed, SerialEngine
 from disttrain.federated.simulated.model_problem import ModelProblem
 from disttrain.federated.work import Vectors
+from disttrain.ray_support.cluster import joined, missing
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.weights import load_weights
 from disttrain.simulation.gradients import Method
@@ -42,7 +43,6 @@ from disttrain.training.checkpoint.resume import newest_agreed, refuse_other_run
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.ray_cluster import joined, missing
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import start_cpu
 

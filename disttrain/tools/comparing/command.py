@@ -11,6 +11,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.formatting import readable_seconds
 from disttrain.core.log import logger, write_line
+from disttrain.ray_support.cluster import Cluster
 from disttrain.recording.display import Display
 from disttrain.strategies.auto.announcements import budget_text
 from disttrain.tools.comparing import sizing
@@ -24,7 +25,6 @@ from disttrain.tools.comparing.rows import DDP, ComparedRow, not_simulated, rows
 from disttrain.tools.comparing.runner import Runner
 from disttrain.tools.comparing.study import Conditions, Study
 from disttrain.tools.planning.command import link_of, option, positive_seconds, step_seconds_of
-from disttrain.worlds.process.ray_cluster import Cluster
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest
 
 ENDING_SECONDS = 4.0

@@ -16,8 +16,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from disttrain.core.errors import UserError
+from disttrain.ray_support.cluster import ActorLost, Cluster, joined, missing, result_of
 from disttrain.tools.comparing.jobs import Failure, Job
-from disttrain.worlds.process.ray_cluster import ActorLost, Cluster, joined, missing, result_of
 from disttrain.worlds.process.shutdown import stop_with_parent
 from disttrain.worlds.process.start import available_cores, num_gpus
 

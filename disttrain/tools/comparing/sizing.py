@@ -10,13 +10,13 @@ from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.federated import FederatedConfig
 from disttrain.federated.clients.site_data import PIECE
+from disttrain.ray_support.cluster import Cluster
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.tools.comparing.jobs import Failure, Measured, MeasurementJob, TrainingJob
 from disttrain.tools.comparing.rates import rates_of
 from disttrain.tools.comparing.rows import DDP, ComparedRow, read_row, steps_of
 from disttrain.tools.comparing.runner import Runner
 from disttrain.tools.comparing.study import VALIDATIONS, Conditions, RowTrainings, Study, refusal
-from disttrain.worlds.process.ray_cluster import Cluster
 from disttrain.worlds.process.start import threads_asked_for
 
 USUAL_STEPS = FEWEST_STEPS_TO_REFINE

@@ -338,7 +338,7 @@ def test_an_algorithm_of_the_users_own(config, tmp_path):
 
 
 def test_without_ray_its_engine_is_refused(config, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("disttrain.worlds.process.ray_cluster.importlib.util.find_spec", lambda name: None)
+    monkeypatch.setattr("disttrain.ray_support.cluster.importlib.util.find_spec", lambda name: None)
     assert federate(config, tmp_path / "run", "federated.engine=ray") == 2
     assert f"federated.engine=ray needs Ray, which is not installed: {install_hint('ray')}" in capsys.readouterr().err
 

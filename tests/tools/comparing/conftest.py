@@ -7,8 +7,8 @@ from typing import NamedTuple
 import pytest
 
 from disttrain.cli import main
+from disttrain.ray_support.cluster import Cluster
 from disttrain.tools.comparing import pools
-from disttrain.worlds.process.ray_cluster import Cluster
 from disttrain.worlds.process.shutdown import StopRequest
 
 DIGITS = """

@@ -3,8 +3,8 @@
 import pytest
 
 from disttrain.core.errors import UserError
+from disttrain.ray_support.cluster import Cluster
 from disttrain.tools.comparing.pools import RayPool
-from disttrain.worlds.process.ray_cluster import Cluster
 
 
 def test_a_cluster_with_a_bare_head_is_told_to_start_its_workers(tmp_path):
