@@ -12,10 +12,10 @@ A new key may also belong in one of these lists:
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import torch
 from pydantic import Field, ValidationInfo, field_validator
@@ -28,6 +28,7 @@ from disttrain.core.log import logger
 from disttrain.core.modules import train_only
 from disttrain.core.quantities import Duration
 from disttrain.core.settings.errors import ConfigError
+from disttrain.core.usual_names import our_setting
 from disttrain.driver.balance.settings import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.federated.config import FederatedConfig
 from disttrain.optim import AdamWConfig, ConstantConfig, OptimizerConfig, ScheduleConfig
@@ -278,6 +279,12 @@ class RunConfig(Config):
     """The run's name and folder."""
     launch: LaunchConfig = LaunchConfig()
     """Devices, threads and network."""
+
+    @classmethod
+    def setting_for(cls, key: str, tree: Mapping[str, Any]) -> str:
+        if tree.get("federated") is not None:  # a federated run has other places for many of these settings
+            return ""
+        return our_setting(key)
 
     @field_validator("data")
     @classmethod

@@ -66,6 +66,11 @@ class Config(BaseModel):
     def check_settings(self) -> None:
         """Raises ValueError if settings that are valid by themselves do not fit together."""
 
+    @classmethod
+    def setting_for(cls, key: str, tree: Mapping[str, Any]) -> str:
+        """Returns the setting that another tool calls ``key``, for the message about that key in ``tree``; empty if none."""
+        return ""
+
 
 class ComponentConfig(Config):
     """The config of a replaceable component; a subclass sets ``name: Literal["its name"] = "its name"``.

@@ -136,7 +136,7 @@ def simulate(
         return _repeat(path, overrides, repeat)
     if workers is None:
         raise UserError("say how many workers to simulate, such as --workers 4")
-    preload("disttrain.config")
+    preload("disttrain.config.load")
     from disttrain.config import load_config
     from disttrain.simulation.run import Simulation, check
 
@@ -147,7 +147,7 @@ def simulate(
 
 
 def _repeat(path: str, overrides: Sequence[str], folders: Sequence[Path]) -> int:
-    preload("disttrain.config")
+    preload("disttrain.config.load")
     from disttrain.config import load_config
     from disttrain.simulation.repeat import RecordedTiming, ReplayRun
     from disttrain.simulation.run import check

@@ -76,7 +76,7 @@ def prepare(
 
 def show(path: Config, /, *overrides: Overrides) -> None:
     """Print the resolved config, each value with where it comes from. The output is a config file again."""
-    preload("disttrain.config")  # faster than the plain import, as it pauses the garbage collector
+    preload("disttrain.config.load")  # faster than the plain import, as it pauses the garbage collector
     from disttrain.config import load_config, show
 
     loaded = load_config(path, overrides)

@@ -57,7 +57,7 @@ def train(
     if by_torchrun and one_of_several:
         raise UserError("torchrun starts the workers itself: leave out --workers, --max-restarts and --elastic, and give a "
                         "script to torchrun directly")  # fmt: skip
-    preload("disttrain.config")
+    preload("disttrain.config.load")
     from disttrain.hub.site_names import check_name
     from disttrain.launch import elastic as elastic_run, supervision
 

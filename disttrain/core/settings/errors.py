@@ -18,7 +18,6 @@ from disttrain.core.component import ComponentConfig, Config, classes_at, holds
 from disttrain.core.errors import UserError, did_you_mean
 from disttrain.core.settings.paths import KeyPath
 from disttrain.core.settings.spellings import advice, meant
-from disttrain.core.usual_names import our_setting
 
 EXPECTED = {
     "greater_than": "must be greater than {gt:g}",
@@ -147,16 +146,11 @@ def _unknown_key(path: KeyPath, tree: Mapping[str, Any], model: type[BaseModel])
         problem = f"{classes[0].model_fields['name'].default} has no {key}, unlike {', '.join(others)}; "
     elif len(locations) == 1:
         problem = f"unknown key; did you mean {locations[0]}? "
-    elif our_setting(key) and _is_for_training(tree, model):  # it is another tool's name for one of our settings
-        return f"unknown key; write {our_setting(key)}"
+    elif issubclass(model, Config) and (ours := model.setting_for(key, tree)):
+        return f"unknown key; write {ours}"
     else:
         problem = f"unknown key; {did_you_mean(key, allowed)}"
     return f"{problem}allowed: {', '.join(allowed)}"
-
-
-def _is_for_training(tree: Mapping[str, Any], model: type[BaseModel]) -> bool:
-    """Whether the settings are a whole config of ``disttrain train``. A federated study has other places for many of them."""
-    return "training" in model.model_fields and tree.get("federated") is None
 
 
 def _others_with(key: str, classes: Sequence[type[BaseModel]]) -> list[str]:
