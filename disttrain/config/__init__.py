@@ -2,6 +2,7 @@
 
 Begin with ``RunConfig`` in `schema.py` for the settings, and with ``load_config`` in `load.py` for the loading.
 `recording/yaml.py` parses the file and remembers each value's line, so that a mistake is reported where it was written.
+`usual_names.py` has the names that other tools give our settings.
 """
 
 from importlib import import_module

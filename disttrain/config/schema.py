@@ -22,13 +22,13 @@ from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
 from disttrain.config.precision import Precision, fastest_on
+from disttrain.config.usual_names import our_setting
 from disttrain.core.component import Config, PathText
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.modules import train_only
 from disttrain.core.quantities import Duration
 from disttrain.core.settings.errors import ConfigError
-from disttrain.core.usual_names import our_setting
 from disttrain.driver.balance.settings import LEAST_RATIO, MOST_RATIO, by_worker
 from disttrain.federated.config import FederatedConfig
 from disttrain.optim import AdamWConfig, ConstantConfig, OptimizerConfig, ScheduleConfig

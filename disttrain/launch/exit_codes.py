@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from cyclopts import App, CycloptsError, UnknownOptionError
 
+from disttrain.config.usual_names import our_setting
 from disttrain.core.errors import AlreadyReported, UserError
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
-from disttrain.core.usual_names import our_setting
 from disttrain.launch.not_a_config import refuse_a_program
 from disttrain.worlds.process.shutdown import DONE, FAILED, USERS_MISTAKE, describe, first_line_of, lacks_memory
 

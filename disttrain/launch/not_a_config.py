@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 
 from cyclopts import App, ArgumentCollection
 
+from disttrain.config.usual_names import our_setting
 from disttrain.core.errors import UserError
-from disttrain.core.usual_names import our_setting
 
 SCRIPTS = (".py", ".sh", ".bash", ".sbatch", ".slurm", ".ipynb")
 LAUNCHERS = re.compile(

@@ -74,6 +74,7 @@ MODULES: dict[str, str | None] = {
     "config.yaml": "recording.yaml",
     "consensus": "core.consensus",
     "coordinating": "launch.coordinator",
+    "core.usual_names": "config.usual_names",
     "disk": "core.disk",
     "doctor": "tools.doctor",
     "driver.balance.decisions": "driver.balance.speeds",

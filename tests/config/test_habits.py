@@ -10,7 +10,7 @@ import disttrain
 from disttrain.cli import main
 from disttrain.config import ConfigError, dump, load_config
 from disttrain.config.load import amended
-from disttrain.core.usual_names import OURS
+from disttrain.config.usual_names import OURS
 
 DIGITS = "model: {name: mlp}\ndata: {name: digits}\nobjective: {name: classification}\nrecording: {report: false}\n"
 
