@@ -474,6 +474,7 @@ NAMES = [
     ("tools.merging", "tools.merging", "DECIDE_MEASURE>EVALUATION_KEYS"),
     ("recording.yaml", "recording.yaml", "Reading>ParsedYaml"),
     ("federated.simulated.run federated.clients.own_data", "federated.clients.site_data", "PIECE"),
+    ("federated.clients.own_data", "simulation.in_process", "first_model"),
     ("federated.member", "federated.member", "WATCHER>OBSERVER"),
     ("federated.decentralized", "federated.decentralized", "Members>SimulatedMembers"),
     ("federated.decentralized", "federated.member_processes", "MemberProcesses MemberProcess run_member"),

@@ -3,21 +3,24 @@
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
+import torch
 from torch import nn
 
 from disttrain.config import RunConfig, load_config
 from disttrain.config.load import stored_config
 from disttrain.config.schema import LaunchConfig
+from disttrain.core import random
 from disttrain.core.errors import users_mistakes
+from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.core.hashes import sha256_of
 from disttrain.driver.counters import RunClock
 from disttrain.driver.summary import summary_of
-from disttrain.federated.clients.own_data import first_model
 from disttrain.recording.display import Display
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.weights import export_weights
 from disttrain.tasks.data import Corpus
+from disttrain.tasks.data.base import Task
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
@@ -26,6 +29,15 @@ from disttrain.worlds.world import CPU
 
 class Diverged(RuntimeError):
     """Training has diverged; the message names the worker and the step."""
+
+
+def first_model(config: RunConfig, task: Task, device: torch.device = CPU) -> nn.Module:
+    """Builds the initial model, the same as in a run of processes."""
+    random.seed_model(config.training.seed)
+    module = config.model.build_for(task, device).to(device)
+    config.initialise(module)
+    leave_out_frozen(module)
+    return module
 
 
 class InProcessRun(ABC):

@@ -7,26 +7,13 @@ parameters. Buffers, frozen weights that move, and personal layers are added her
 from dataclasses import dataclass, replace
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from disttrain.config import RunConfig
 from disttrain.core import random
-from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.federated.clients.site_model import SiteModel
 from disttrain.federated.model_layout import PERSONAL, STATISTICS, size_of
 from disttrain.federated.rounds import SerialEngine
 from disttrain.federated.work import Clients, LocalSteps, Part, Reply, Vectors, Work
-from disttrain.tasks.data.base import Task
-from disttrain.worlds.world import CPU
-
-
-def first_model(config: RunConfig, task: Task, device: torch.device = CPU) -> nn.Module:
-    """Builds the initial model, the same as in a run of processes."""
-    random.seed_model(config.training.seed)
-    module = config.model.build_for(task, device).to(device)
-    config.initialise(module)
-    leave_out_frozen(module)
-    return module
 
 
 class _PersonalSteps:

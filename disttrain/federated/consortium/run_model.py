@@ -13,7 +13,6 @@ from disttrain.core.frozen_base import leave_out_frozen, left_out, running_hashe
 from disttrain.core.log import logger
 from disttrain.core.random import seed_model
 from disttrain.driver.sharded.building import build_sharded, mesh_of
-from disttrain.federated.clients.own_data import first_model
 from disttrain.federated.clients.site_data import CorpusData
 from disttrain.federated.clients.site_files import WeightsFile, layout_of, vectors_of
 from disttrain.federated.clients.site_model import SiteModel
@@ -24,6 +23,7 @@ from disttrain.federated.model_layout import ModelLayout, concatenated, divided_
 from disttrain.federated.work import Vectors
 from disttrain.hub.protocol.connection import Condition
 from disttrain.hub.protocol.pieces import Streams
+from disttrain.simulation.in_process import first_model
 from disttrain.tasks.data.base import ClassificationTask, Task
 from disttrain.worlds.site_group import ShardGroup, SiteGroup
 

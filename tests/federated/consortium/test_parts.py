@@ -14,7 +14,7 @@ from disttrain.config import RunConfig, load_config
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import running_hashes
 from disttrain.federated import FederatedConfig
-from disttrain.federated.clients.own_data import OwnDataProblem, first_model
+from disttrain.federated.clients.own_data import OwnDataProblem
 from disttrain.federated.clients.site_data import CorpusData
 from disttrain.federated.clients.site_model import SiteModel
 from disttrain.federated.consortium import terms
@@ -27,6 +27,7 @@ from disttrain.federated.model_layout import ModelLayout, TensorEntry
 from disttrain.federated.simulated.model_problem import ModelProblem
 from disttrain.federated.simulated.sites import recorded_clients
 from disttrain.federated.work import Part
+from disttrain.simulation.in_process import first_model
 from disttrain.tasks.data.base import ClassificationTask, PairTask, TokenTask, data_sources
 from disttrain.tasks.data.digits import DigitsConfig
 from disttrain.tasks.models.base import models
