@@ -36,7 +36,7 @@ from disttrain.core import forwarding
 
 if TYPE_CHECKING:
     from disttrain.config import load_config as load_config
-    from disttrain.federated.federating.federate import federate as federate
+    from disttrain.federated_runs.federating.federate import federate as federate
     from disttrain.integrations.attach import attach as attach
     from disttrain.integrations.comm_hook import CommHookState as CommHookState, comm_hook as comm_hook
     from disttrain.integrations.first_broadcast import without_broadcast as without_broadcast
@@ -67,7 +67,7 @@ _HOMES = {
     "Run": "disttrain.training.script.run",
     "attach": "disttrain.integrations.attach",
     "comm_hook": "disttrain.integrations.comm_hook",
-    "federate": "disttrain.federated.federating.federate",
+    "federate": "disttrain.federated_runs.federating.federate",
     "load_config": "disttrain.config",
     "prepare_gloo": "disttrain.worlds.process.rendezvous",
     "without_broadcast": "disttrain.integrations.first_broadcast",

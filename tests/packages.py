@@ -5,34 +5,37 @@ ORDER_OF_ADD_ONS = [
     {"cli"},
     {"tools"},
     {"launch"},
-    {"federated.federating"},
-    {"training.script", "trainers"},
-    {"federated.consortium"},
-    {"federated.simulated"},
-    {"simulation"},
-    {"federated.clients"},
-    {"training.worker", "training.builtin_loop"},  # these two may import each other
-    {"training.checkpoint"},
+    {"federated_runs"},
+    {"simulation", "trainers"},
+    {"training"},
     {"config"},
     {"federated"},
     {"tasks", "templates", "ray_support"},
-    {"hub.sites"},
-    {"hub.driver", "privacy"},
-    {"hub.worlds"},
-    {"hub.averaging", "recording"},
+    {"elastic_runs"},
+    {"privacy", "recording"},
     {"hub"},
 ]
 ORDER_OF_THE_CORE = [
     {"integrations", "testing"},
     {"driver"},
-    {"driver.balance"},
     {"strategies"},
-    {"strategies.topology"},
     {"compression", "optim"},
-    {"worlds.process"},
     {"worlds"},
     {"core"},
 ]
 ORDER = ORDER_OF_ADD_ONS + ORDER_OF_THE_CORE
-ADD_ONS = {name.partition(".")[0] for line in ORDER_OF_ADD_ONS for name in line}
-CORE = {name.partition(".")[0] for line in ORDER_OF_THE_CORE for name in line}
+ADD_ONS = {name for line in ORDER_OF_ADD_ONS for name in line}
+CORE = {name for line in ORDER_OF_THE_CORE for name in line}
+
+REST = "the rest"
+"""All of a package that is in none of its listed folders."""
+ORDER_OF_FOLDERS = {
+    "federated_runs": ["federating", "consortium", "simulated", "clients", REST],
+    "training": ["script", REST, "checkpoint"],
+    "elastic_runs": ["sites", "driver", "worlds", REST],
+    "hub": ["averaging", REST],
+    "driver": [REST, "balance"],
+    "strategies": [REST, "topology"],
+    "worlds": ["process", REST],
+}
+"""Inside these packages, too, imports point down: a folder imports only from those after it."""

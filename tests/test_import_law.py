@@ -6,14 +6,14 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.packages import ADD_ONS, CORE, ORDER
+from tests.packages import ADD_ONS, CORE, ORDER, ORDER_OF_FOLDERS, REST
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
 KNOW_TORCH_DISTRIBUTED = (
     "worlds/",
     "driver/",
     "integrations/",
-    "hub/sites/",
+    "elastic_runs/sites/",
     "privacy/",
     "trainers/",
     "tools/programs/",
@@ -21,15 +21,26 @@ KNOW_TORCH_DISTRIBUTED = (
     "launch/",
 )
 ASKED_FOR_BY_AN_ARGUMENT = {
-    "integrations/attach.py": {"hub.sites", "privacy"},  # join=, privacy=
+    "integrations/attach.py": {"elastic_runs", "privacy"},  # join=, privacy=
     "integrations/choice.py": {"config"},  # a YAML file as the strategy
 }
 """The only imports that point up. Each stands inside the branch for its argument; `test_core_alone.py` runs the others."""
 HEIGHT = {name: -level for level, names in enumerate(ORDER) for name in names}
 
 
+def module_of(path):
+    return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+
+
 def package_of(module):
-    return max((name for name in HEIGHT if f"{module}.".startswith(f"disttrain.{name}.")), key=len, default=None)
+    return next((name for name in HEIGHT if f"{module}.".startswith(f"disttrain.{name}.")), None)
+
+
+def depth_in(package, module):
+    """Returns the index of a module's folder in its package's order."""
+    order = ORDER_OF_FOLDERS[package]
+    folder = f"{module}.".split(".")[2]
+    return order.index(folder if folder in order else REST)
 
 
 def imports(path):
@@ -50,13 +61,24 @@ def test_only_worlds_launch_and_attach_import_torch_distributed():
 def test_imports_point_down():
     upward = set()
     for path in PACKAGE.rglob("*.py"):
-        own = package_of(".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts))
+        own = package_of(module_of(path))
         for other in filter(None, map(package_of, imports(path))) if own else ():
             if other in ASKED_FOR_BY_AN_ARGUMENT.get(path.relative_to(PACKAGE).as_posix(), ()):
                 continue
-            are_twins = {own, other} == {"training.worker", "training.builtin_loop"}
-            if not (other == own or are_twins or HEIGHT[other] < HEIGHT[own]):
+            if other != own and HEIGHT[other] >= HEIGHT[own]:
                 upward.add(f"{path.relative_to(PACKAGE)} imports {other}")
+    assert not upward, "\n".join(sorted(upward))
+
+
+def test_imports_point_down_among_the_folders_of_a_package():
+    upward = set()
+    for package, order in ORDER_OF_FOLDERS.items():
+        assert all((PACKAGE / package / folder / "__init__.py").is_file() for folder in order if folder != REST), package
+        for path in (PACKAGE / package).rglob("*.py"):
+            own_depth = depth_in(package, module_of(path))
+            for name in imports(path):
+                if package_of(name) == package and depth_in(package, name) < own_depth:
+                    upward.add(f"{path.relative_to(PACKAGE)} imports {name}")
     assert not upward, "\n".join(sorted(upward))
 
 
@@ -92,7 +114,7 @@ def test_local_updates_know_nothing_of_the_strategies_that_build_on_them():
 
 def test_no_two_files_import_each_other():
     """A circle of two; imports for types alone, and inside functions, count too."""
-    files = {".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
+    files = {module_of(path): path for path in PACKAGE.rglob("*.py")}
     uses = {}
     for name, path in files.items():
         names = {part for used in imports(path) for part in (used, used.rpartition(".")[0])}
@@ -103,8 +125,8 @@ def test_no_two_files_import_each_other():
 def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
     """A script may have called ``torch.set_default_device("cuda")``."""
     factories = {"tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint", "randperm", "eye", "linspace"}
-    of_the_hub = ("hub/driver", "hub/worlds", "hub/sites", "hub/averaging")
-    of_add_ons = ("training", "trainers", "privacy", "tools/programs", "federated/federating", *of_the_hub)
+    of_elastic_runs = ("elastic_runs", "hub/averaging")
+    of_add_ons = ("training", "trainers", "privacy", "tools/programs", "federated_runs/federating", *of_elastic_runs)
     folders = ("driver", "worlds", "strategies", "compression", "optim", "integrations", *of_add_ons)
     for path in {path for each in folders for path in (PACKAGE / each).rglob("*.py")} - {*PACKAGE.glob("worlds/process/*")}:
         for node in ast.walk(ast.parse(path.read_text())):

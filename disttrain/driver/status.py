@@ -8,7 +8,7 @@ exchanged before. Workers that used their own clocks would drift apart and hang.
 A strategy with ``agrees_late`` does not wait for all workers in every step. Its workers do not wait for a status either: they
 receive it *late*, some steps after sending, so a stop request takes up to two intervals. The logged loss is then each worker's
 own, and ``mean_loss`` is the last mean over workers. In an elastic run, the status piggybacks on the rounds: see
-`hub/driver/status.py`.
+`elastic_runs/driver/status.py`.
 """
 
 import sys

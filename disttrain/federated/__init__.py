@@ -7,11 +7,7 @@ them and their samples, and ``link_compression.py`` compresses what is sent. ``r
 names the tensors in a vector, and ``vector_optimizer.py`` steps one by AdamW, Muon and the others. ``integer_state.py``
 merges the tensors that have no mean.
 
-These files see only flat vectors. The folders run them on models and data:
-
-- ``clients/`` computes one client's losses and gradients, in a simulation and at a real site alike.
-- ``simulated/`` is ``disttrain federated`` in one process, and ``consortium/`` runs rounds between real sites.
-- ``federating/`` is ``disttrain.federate``, which does either with a user's own model and data.
+These files see only flat vectors. ``disttrain.federated_runs`` runs them on models and data.
 """
 
 from disttrain.federated.algorithms import fedamd, fedavg, feddyn, fedpage, mifa, rerce, scallion  # registers them

@@ -126,7 +126,7 @@ def attach(
 
         model, optimizer = guarded(model, optimizer, request, privacy)
     if join is not None:
-        from disttrain.hub.sites import joining
+        from disttrain.elastic_runs.sites import joining
 
         joining.check_for_sites(request.strategy, site_name)
     elif scheduler is not None:

@@ -11,7 +11,7 @@ from disttrain.driver.accounts import Account
 
 
 class Membership(ABC):
-    """A loop's part in a run. :class:`FixedMembership` serves a process group, and `hub/sites/joining.py` an elastic run."""
+    """A loop's part in a run. :class:`FixedMembership` serves a process group; see also `elastic_runs/sites/joining.py`."""
 
     @property
     def name(self) -> str | None:

@@ -18,8 +18,8 @@ from disttrain.config import RunConfig, load_config
 from disttrain.config.published import load_published, named_code
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger, write_line
-from disttrain.federated.consortium.run_model import built_at_a_site
-from disttrain.federated.consortium.taking_part import SiteCode, take_part
+from disttrain.federated_runs.consortium.run_model import built_at_a_site
+from disttrain.federated_runs.consortium.taking_part import SiteCode, take_part
 from disttrain.hub.protocol import entering, rules
 from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.entering import TOO_LATE

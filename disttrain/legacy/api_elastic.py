@@ -17,15 +17,15 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
-from disttrain.hub.driver.attachment import ElasticAttachment
-from disttrain.hub.driver.member import ElasticMember, wait_for_the_summary as wait_for_the_leader
+from disttrain.elastic_runs.driver.attachment import ElasticAttachment
+from disttrain.elastic_runs.driver.member import ElasticMember, wait_for_the_summary as wait_for_the_leader
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
+from disttrain.elastic_runs.worlds.gathering_world import Participant
+from disttrain.elastic_runs.worlds.round_lane import RoundLane
 from disttrain.hub.protocol import snapshots
 from disttrain.hub.protocol.connection import Cancelled
 from disttrain.hub.protocol.log import Outcome
 from disttrain.hub.protocol.messages import Progress, Record
-from disttrain.hub.worlds.elastic_world import ElasticWorld
-from disttrain.hub.worlds.gathering_world import Participant
-from disttrain.hub.worlds.round_lane import RoundLane
 from disttrain.legacy import deprecated
 from disttrain.legacy.api_meeting import Membership
 from disttrain.worlds.in_flight import name_of

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from disttrain.core.errors import UserError
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.run_state import RunState, new_spec
@@ -28,7 +29,6 @@ from disttrain.hub.store.join_lines import parse_hub
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
 from disttrain.hub.store.places import HubPlace, join_host
 from disttrain.hub.store.secret import SECRET_BYTES, Secret
-from disttrain.hub.worlds.elastic_world import ElasticWorld
 
 INSTEAD = {
     "MeetingPoint": "start the run with `disttrain train --elastic`, or on a hub of `disttrain hub`",

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager, codec_spec_of
-from disttrain.hub.worlds.recorded_world import RecordedWorld
 from disttrain.worlds.messages import Attendance, Message, Result
 from disttrain.worlds.weighing import Weights
 

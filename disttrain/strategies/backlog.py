@@ -89,7 +89,7 @@ class Backlog:
     """The accounts of the workers that live in this process, by row and fragment.
 
     Attributes:
-        late: the steps of this process, minus the ticks. `hub/driver/ticks.py` counts it.
+        late: the steps of this process, minus the ticks. `elastic_runs/driver/ticks.py` counts it.
     """
 
     def __init__(self, num_rows: int, num_fragments: int) -> None:

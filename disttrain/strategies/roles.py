@@ -114,7 +114,7 @@ def rounds_of(strategy: Strategy) -> Rounds:
 
 
 class ToleratesLateRounds(ABC):
-    """Lets workers keep training while rounds are late. ``after_step`` is then a tick: see `hub/driver/ticks.py`."""
+    """Lets workers keep training while rounds are late. ``after_step`` is then a tick: see `elastic_runs/driver/ticks.py`."""
 
     backlog: Backlog | None = None
     """The steps that have not reached the anchor. ``begin`` sets it; it is None if workers wait for every round."""

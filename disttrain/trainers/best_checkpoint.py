@@ -13,7 +13,7 @@ from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
 
 if TYPE_CHECKING:
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
 
 class ValidationHistory(NamedTuple):

@@ -37,7 +37,7 @@ from disttrain.trainers.worker_files import Saved
 from disttrain.worlds.same_start import logs_for_host, make_equal
 
 if TYPE_CHECKING:
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
 
 def trainers_recorder(folder: RunFolder, settings: dict[str, Any], step: int) -> Recorder | None:
@@ -71,7 +71,7 @@ class _Logged(Display):
 
 def enter_as_site(request: Request) -> "AttachedSite":
     """Enters the elastic run that ``request`` names. A Trainer without ``join`` never loads the hub."""
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
     assert request.line is not None
     return AttachedSite(request.line, request.site_name, stays_after_end=True)
@@ -80,7 +80,7 @@ def enter_as_site(request: Request) -> "AttachedSite":
 def membership_of(site: "AttachedSite | None") -> Membership | None:
     if site is None:
         return None
-    from disttrain.hub.sites.joining import SiteMembership
+    from disttrain.elastic_runs.sites.joining import SiteMembership
 
     return SiteMembership(site)
 

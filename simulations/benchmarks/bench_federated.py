@@ -38,9 +38,9 @@ from disttrain.config import load_config
 from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.algorithms.scallion import SCAFFOLD
-from disttrain.federated.simulated.model_problem import ModelProblem
-from disttrain.federated.simulated.run import FederatedRun
 from disttrain.federated.work import AlgorithmConfig
+from disttrain.federated_runs.simulated.model_problem import ModelProblem
+from disttrain.federated_runs.simulated.run import FederatedRun
 from disttrain.recording.run_folder import RunFolder
 from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.core.hashes import sha256_of
-from disttrain.hub.driver.status import PiggybackedStatus
+from disttrain.elastic_runs.driver.status import PiggybackedStatus
 from disttrain.strategies.local_updates.engine import LocalUpdates
 
 VARIABLE = "DISTTRAIN_DIARIES"

@@ -35,7 +35,7 @@ import torch._dynamo  # optimizers import it: once here, and not in every site
 
 import disttrain
 from disttrain.config import RunConfig, load_config
-from disttrain.hub.driver.member import SiteDiverged
+from disttrain.elastic_runs.driver.member import SiteDiverged
 from disttrain.hub.protocol import guards, rules
 from disttrain.hub.protocol.messages import Contribution, Progress
 from disttrain.hub.protocol.notices import Notices

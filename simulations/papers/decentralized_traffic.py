@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from disttrain.config import load_config
-from disttrain.federated.simulated.run import FederatedRun
+from disttrain.federated_runs.simulated.run import FederatedRun
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.simulation.in_process import Diverged
 from disttrain.simulation.run import Simulation

@@ -41,7 +41,7 @@ from disttrain.federated.curriculum import (
     RandomOrderingConfig,
 )
 from disttrain.federated.participation import UniformConfig
-from disttrain.federated.simulated.model_problem import ModelProblem
+from disttrain.federated_runs.simulated.model_problem import ModelProblem
 from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification
 from simulations.shared.mlp import build

@@ -7,10 +7,10 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.core.parameters import Layout, Unit
+from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.private.owner import invite
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store.joining import new_line
-from disttrain.hub.worlds.recorded_world import RecordedWorld
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
 from tests.hub.private.conftest import study as study

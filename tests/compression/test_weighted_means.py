@@ -9,8 +9,8 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import EF14, EF21, BlockTopK, Cast, Identity, Int8, NoFeedback, PowerSGD, ScaledSign
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import Layout, Unit
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.hub.protocol.run_state import new_spec
-from disttrain.hub.worlds.elastic_world import ElasticWorld
 from disttrain.strategies import OneByteConfig
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.host_world import HostWorld

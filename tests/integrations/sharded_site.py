@@ -7,8 +7,8 @@ import torch
 
 import disttrain
 from disttrain.core.dtensors import gathered, is_sharded
+from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.hub.store.joining import new_line
-from disttrain.hub.worlds.elastic_world import hub_of
 from disttrain.optim import COSMOS, Muon, build_param_groups
 from tests.optim.sharded_modules import Odd, give_gradients, mesh_of
 

@@ -12,9 +12,9 @@ from torch import nn
 
 import disttrain
 from disttrain.core.errors import UserError
+from disttrain.elastic_runs.worlds.entering import _entered
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store import joining
-from disttrain.hub.worlds.entering import _entered
 from disttrain.optim import MuonConfig, muon
 from disttrain.strategies.thin_link.refined_steps import RefinedSteps
 from disttrain.tools.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of

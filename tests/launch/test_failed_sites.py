@@ -10,11 +10,11 @@ from functools import partial
 import psutil
 import pytest
 
+from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.messages import Notice, Record
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
-from disttrain.hub.worlds.entering import start_elastic_world
 from disttrain.launch.supervision import failure_reason, public_failure_reason
 from disttrain.recording.run_folder import RunFolder
 from disttrain.worlds.process.rank_info import RankInfo

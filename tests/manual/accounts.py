@@ -24,7 +24,7 @@ ELSEWHERE = {
     ("results.md", "from_pretrained"): "tools/test_exporting.py::test_the_example_of_the_page_runs",
     ("data.md", '"tool_calls"'): "tasks/data/test_tool_calls.py::test_the_pages_row_is_learned",
     ("data.md", '"parent_id"'): "tasks/data/test_trees.py::test_the_pages_messages_are_one_example",
-    ("extend.md", "SignOfMean"): "federated/simulated/test_federated.py::test_an_algorithm_of_the_users_own",
+    ("extend.md", "SignOfMean"): "federated_runs/simulated/test_federated.py::test_an_algorithm_of_the_users_own",
     ("server.md", "tar -"): ("manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"),
     ("server.md", "continue-run"): ("manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"),
     # These do the same in their own words.
@@ -45,7 +45,7 @@ ELSEWHERE = {
     ("configs/plm/README.md", "run.py"): "training/test_plm_recipe.py::test_all_stages_run_once",
     ("cluster.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
     ("federated.md", "--hub ADDRESS"): (
-        "federated/consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
+        "federated_runs/consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
     ),
 }
 

@@ -10,7 +10,7 @@ import pytest
 from disttrain.hub.private.owner import admitting, invite
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import JoinLine, open_store
-from tests.federated.consortium.study import NAMES, ended, study as study
+from tests.federated_runs.consortium.study import NAMES, ended, study as study
 from tests.manual.blocks import block_with
 from tests.waiting import wait_until
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
-from tests.federated.consortium.study import command, ended, summary_in
+from tests.federated_runs.consortium.study import command, ended, summary_in
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
 from tests.releases.conftest import HERE, having

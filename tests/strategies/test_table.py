@@ -131,7 +131,7 @@ def as_sites(name, line_of):
 @pytest.fixture
 def one_byte_too(monkeypatch):
     """Only attach() refuses one_byte, for its learning rates; these loops have a constant one."""
-    monkeypatch.setattr("disttrain.hub.sites.joining.OneByteConfig", type("Nothing", (), {}))
+    monkeypatch.setattr("disttrain.elastic_runs.sites.joining.OneByteConfig", type("Nothing", (), {}))
 
 
 @cells("own loop")

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from disttrain.config import load_config
 from disttrain.core.hashes import sha256_of
-from disttrain.hub.driver.status import PiggybackedStatus
+from disttrain.elastic_runs.driver.status import PiggybackedStatus
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies.one_byte import OneByte
 from disttrain.training.builtin_loop.loop import fit

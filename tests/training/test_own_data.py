@@ -11,7 +11,7 @@ import torch
 
 from disttrain.config import ConfigError, load_config
 from disttrain.core.errors import UserError
-from disttrain.hub.driver.member import SiteDiverged
+from disttrain.elastic_runs.driver.member import SiteDiverged
 from disttrain.recording.summary import summary_lines
 from disttrain.training.checkpoint.store import CheckpointStore, seal
 from tests.training.small_run import interrupted, train, write_config

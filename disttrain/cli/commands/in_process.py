@@ -170,11 +170,11 @@ def federated(
         repeat: The owner's folder of a real run. Each simulated round has the sites that have counted there.
     """
     from disttrain.config import load_config
-    from disttrain.federated.simulated.run import FederatedRun, check, site_paths
-    from disttrain.federated.simulated.sites import SitesRun
+    from disttrain.federated_runs.simulated.run import FederatedRun, check, site_paths
+    from disttrain.federated_runs.simulated.sites import SitesRun
 
     if hub is not None:
-        from disttrain.federated.consortium.owner_command import own
+        from disttrain.federated_runs.consortium.owner_command import own
 
         if workers or repeat:
             raise UserError("--workers and --repeat are for simulations, and --hub is for real sites: leave out one of them")
@@ -200,8 +200,8 @@ def _has_no_server(path: str, overrides: Sequence[str]) -> bool:
 
 
 def _between_hosts(path: str, overrides: Sequence[str], workers: int | None) -> int:
-    from disttrain.federated.simulated.member_start import config_of_process
-    from disttrain.federated.simulated.run import FederatedRun, check
+    from disttrain.federated_runs.simulated.member_start import config_of_process
+    from disttrain.federated_runs.simulated.run import FederatedRun, check
     from disttrain.worlds.process.rank_info import RankInfo
 
     info = RankInfo.from_environment()

@@ -67,7 +67,7 @@ class Log:
 
     Threads: the log has no lock of its own.
 
-    - Jobs of the lane (`hub/worlds/round_lane.py`) open rounds by :meth:`send`, and close them in the same order by
+    - Jobs of the lane (`elastic_runs/worlds/round_lane.py`) open rounds by :meth:`send`, and close them in the same order by
       :meth:`receive`.
       One thread at a time may be in each of the two. ``on_record`` runs inside :meth:`receive`.
     - One more thread, usually the training loop's, may be in :meth:`exchange_on_side_channel`.

@@ -23,7 +23,7 @@
     figures/R-DIGEST            PrivateMetrics in a private run, the sites' metrics that record R leaves out
 
 ``hub/averaging/robust_means.py`` adds ``averaging/``, `results.py` the result of a private run, and a federated run the objects
-of ``federated/consortium/messages.py``.
+of ``federated_runs/consortium/messages.py``.
 In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
 """
 

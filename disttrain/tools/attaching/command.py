@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
+from disttrain.elastic_runs.sites.joining import check_for_sites
 from disttrain.hub.site_names import check_name
-from disttrain.hub.sites.joining import check_for_sites
 from disttrain.hub.store.join_lines import JoinLine
 from disttrain.tools.attaching.instructions import JOIN_VARIABLE, Instructions
 from disttrain.tools.attaching.layers import layers_of, names_a_strategy

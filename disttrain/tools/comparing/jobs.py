@@ -26,7 +26,7 @@ from disttrain.core.formatting import readable_bytes
 from disttrain.core.hashes import sha256_of
 from disttrain.core.parameters import CACHE_LINE_BYTES, Layout, lay_out
 from disttrain.core.random import seed_model
-from disttrain.federated.simulated import run as federated
+from disttrain.federated_runs.simulated import run as federated
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.simulation import run
 from disttrain.simulation.gradients import Method

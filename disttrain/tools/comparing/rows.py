@@ -11,7 +11,7 @@ from typing import Any
 from disttrain.config import ConfigError, RunConfig, amended
 from disttrain.core.errors import UserError, did_you_mean
 from disttrain.federated import federated_algorithms
-from disttrain.federated.simulated.run import UNUSED
+from disttrain.federated_runs.simulated.run import UNUSED
 from disttrain.optim import optimizers
 from disttrain.strategies import AutoConfig, DPSGDConfig, StrategyConfig, strategies
 from disttrain.strategies.every_step import GradientConfig

@@ -9,7 +9,7 @@ from disttrain.config import RunConfig, amended, dump
 from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.federated import FederatedConfig
-from disttrain.federated.clients.site_data import PIECE
+from disttrain.federated_runs.clients.site_data import PIECE
 from disttrain.ray_support.cluster import Cluster
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.tools.comparing.jobs import Failure, Measured, MeasurementJob, TrainingJob

@@ -35,7 +35,7 @@ from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import sync_initial_state
 
 if TYPE_CHECKING:
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
 """The attribute of a module that names the tensors which DDP and Lightning do not broadcast."""

@@ -49,7 +49,7 @@ from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 
 if TYPE_CHECKING:
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
 DEFAULT_TIMEOUT_SECONDS = 1800
 RECORDED = {"loss": "loss", "grad_norm": "gradient_norm", "learning_rate": "learning_rate"}

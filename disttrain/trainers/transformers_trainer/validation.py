@@ -10,7 +10,7 @@ from disttrain.trainers.best_checkpoint import conclude
 from disttrain.trainers.hosted import HostedTraining, saved_tensors
 
 if TYPE_CHECKING:
-    from disttrain.hub.sites.site import AttachedSite
+    from disttrain.elastic_runs.sites.site import AttachedSite
 
 
 class TrainerValidation:

@@ -15,8 +15,8 @@ from disttrain.core.errors import users_mistakes
 from disttrain.core.quantities import format_duration
 from disttrain.driver.model_function import refuse_other_function
 from disttrain.driver.model_state.buffers import choice_of
-from disttrain.hub.driver.account import member_of
-from disttrain.hub.worlds.elastic_world import hub_of
+from disttrain.elastic_runs.driver.account import member_of
+from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.optim import GroupRow, MatrixOptimizer, table
 from disttrain.strategies import RareGossipConfig
 from disttrain.strategies.roles import ForwardOnly

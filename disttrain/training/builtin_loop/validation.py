@@ -12,8 +12,8 @@ from torch import Tensor
 
 from disttrain.driver.balance.allocation import divide
 from disttrain.driver.summary import site_losses_text
-from disttrain.hub.driver.account import ElasticAccount
-from disttrain.hub.driver.attachment import ElasticAttachment
+from disttrain.elastic_runs.driver.account import ElasticAccount
+from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives.base import Objective
 from disttrain.training.builtin_loop.reading import to_device

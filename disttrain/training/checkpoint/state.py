@@ -25,7 +25,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
 from disttrain.core.tensors import first_difference, in_dtypes_of, unmapped
 from disttrain.driver.attachment import Attachment
-from disttrain.hub.driver.schedulers import SchedulerCatchUp
+from disttrain.elastic_runs.driver.schedulers import SchedulerCatchUp
 from disttrain.optim import MatrixOptimizer, several
 from disttrain.recording.weights import BASE
 from disttrain.strategies.roles import idle_zeros, with_expendables

@@ -25,8 +25,8 @@ from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
 from disttrain.driver.balance.speeds import ONE_SIZE
 from disttrain.driver.model_function import refuse_other_function, tokenizer_metadata
-from disttrain.hub.worlds.elastic_world import ElasticWorld
-from disttrain.hub.worlds.entering import end_earlier_entry
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
+from disttrain.elastic_runs.worlds.entering import end_earlier_entry
 from disttrain.recording.commands import directory_override
 from disttrain.recording.trackers import close_trackers_on_errors
 from disttrain.training.builtin_loop.loop import strategy_lines

@@ -18,7 +18,7 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.balance.settings import BatchRules
 from disttrain.driver.handshake import compare_optimizers
-from disttrain.hub.driver.attachment import ElasticAttachment
+from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.several import SeveralOptimizers
 from disttrain.strategies.base import Strategy

@@ -15,8 +15,8 @@ from disttrain.compression.base import all_finite
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
-from disttrain.hub.driver.account import ElasticAccount, elastic_of
-from disttrain.hub.driver.member import ElasticMember
+from disttrain.elastic_runs.driver.account import ElasticAccount, elastic_of
+from disttrain.elastic_runs.driver.member import ElasticMember
 from disttrain.strategies.roles import rounds_of
 from disttrain.training.builtin_loop.passes import PassSize
 from disttrain.training.checkpoint.finding import Found, find, lacking_text

@@ -20,8 +20,8 @@ from disttrain.driver.handshake import (
     run_and_share,
 )
 from disttrain.driver.model_function import tokenizer_hashes
-from disttrain.hub.worlds.elastic_world import ElasticWorld
-from disttrain.hub.worlds.entering import start_elastic_world
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
+from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.recording.run_folder import RunFolder, unused_directory
 from disttrain.tasks.data import Corpus, DataConfig, Order
 from disttrain.tasks.data.chat import read_template

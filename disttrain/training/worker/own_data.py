@@ -5,7 +5,7 @@ from torch import Tensor, tensor
 from disttrain.core import random
 from disttrain.core.errors import UserError
 from disttrain.driver.attachment import Attachment
-from disttrain.hub.worlds.elastic_world import ElasticWorld
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.data import Dataset, Order, make_order
 from disttrain.tasks.data.order import DERIVED

@@ -22,8 +22,8 @@ from disttrain.core.random import seed_model, seed_worker
 from disttrain.driver.counters import InterfaceCounter
 from disttrain.driver.model_function import model_metadata, refuse_other_function
 from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
-from disttrain.hub.driver.account import ElasticAccount, account_for, elastic_of, member_of
-from disttrain.hub.driver.member import SiteDiverged, TooLate, wait_for_the_summary
+from disttrain.elastic_runs.driver.account import ElasticAccount, account_for, elastic_of, member_of
+from disttrain.elastic_runs.driver.member import SiteDiverged, TooLate, wait_for_the_summary
 from disttrain.recording.display import Display
 from disttrain.recording.run_folder import numbers
 from disttrain.recording.weights import export_weights

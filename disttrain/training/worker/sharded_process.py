@@ -25,8 +25,8 @@ from disttrain.driver.sharded.building import shard
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.part import part_for
-from disttrain.hub.driver.sharded import ElasticShardedSite
-from disttrain.hub.worlds.entering import start_elastic_world
+from disttrain.elastic_runs.driver.sharded import ElasticShardedSite
+from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import DDPConfig, Strategy
 from disttrain.strategies.optimizer_kind import is_known

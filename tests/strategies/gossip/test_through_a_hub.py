@@ -8,10 +8,10 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.core.parameters import ParameterVector
+from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
+from disttrain.elastic_runs.worlds.gathering_world import Participant
+from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.protocol.run_state import new_spec
-from disttrain.hub.worlds.elastic_world import ElasticWorld
-from disttrain.hub.worlds.gathering_world import Participant
-from disttrain.hub.worlds.recorded_world import RecordedWorld
 from disttrain.strategies import RareGossipConfig
 from disttrain.strategies.gossip.staged_mean import mean_in_stages
 from disttrain.worlds import StackedWorld

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from disttrain.core.parameters import Layout, Unit
-from disttrain.hub.worlds.recorded_world import RecordedWorld
+from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.roles import counted_steps
 from disttrain.strategies.thin_link.refined_steps import refined

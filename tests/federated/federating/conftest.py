@@ -1,1 +1,0 @@
-from tests.federated.federating.sites import sites as sites

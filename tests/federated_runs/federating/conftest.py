@@ -1,0 +1,1 @@
+from tests.federated_runs.federating.sites import sites as sites
