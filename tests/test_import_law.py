@@ -16,6 +16,7 @@ KNOW_TORCH_DISTRIBUTED = (
     "elastic_runs/sites/",
     "privacy/",
     "trainers/",
+    "training/worker/inner_fsdp.py",
     "tools/programs/",
     "tools/link_speed.py",
     "launch/",
