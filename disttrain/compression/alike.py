@@ -7,10 +7,10 @@ each of the L workers in this process. Stacking changes only speed and memory, a
 from collections.abc import Sequence
 from itertools import accumulate
 
+import torch
 from torch import Tensor
 
 from disttrain.compression.codecs import by_shape
-from disttrain.compression.feedback_states import stack
 from disttrain.compression.vector_passes import piece_entries
 from disttrain.core.parameters import Unit
 
@@ -49,3 +49,8 @@ def _stackable(numbers: Sequence[int], vectors: Sequence[Tensor]) -> set[int]:
     ascending = sorted(numbers, key=lambda number: vectors[number].numel())
     totals = accumulate(vectors[number].numel() for number in ascending)
     return {number for number, total in zip(ascending, totals, strict=True) if total <= piece_entries(like)}
+
+
+def stack(parts: Sequence[Tensor]) -> Tensor:
+    """``torch.stack``, but a single part is not copied."""
+    return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))

@@ -44,11 +44,20 @@ from disttrain.compression.contract import check_contract
 from disttrain.compression.error_feedback import EF14, Feedback, NoFeedback
 from disttrain.compression.estimates import EstimateTracker
 from disttrain.compression.feedback_states import FeedbackStates, NewStates, States, is_expendable
-from disttrain.compression.feedback_step import FeedbackStep, headers_are_finite, without_idle
+from disttrain.compression.feedback_step import FeedbackStep, without_idle
 from disttrain.compression.held_errors import CHANGED
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
-from disttrain.compression.reducers import SERVER_ERROR, AllReduce, Delivery, Exchange, Gather, Proposal, TwoPhase
+from disttrain.compression.reducers import (
+    SERVER_ERROR,
+    AllReduce,
+    Delivery,
+    Exchange,
+    Gather,
+    Proposal,
+    TwoPhase,
+    headers_are_finite,
+)
 from disttrain.compression.server_errors import ServerErrors
 from disttrain.compression.spikes import NORM_LIMIT, SpikeGuard
 from disttrain.compression.unused import UseMasks
@@ -134,6 +143,7 @@ class CompressedMean:
             self._begin_elastic(exchange, like, may_drop)
         else:
             self._begin_fixed(exchange, like, may_drop, relays_parts)
+        self._is_stateless = type(self.feedback) is NoFeedback and not self.memory.now and self._guard is None
         self._step = FeedbackStep(self.feedback, self.compressor, self.exchange, self.memory, world, self.dtype)
         self.server_errors = ServerErrors(self.feedback, self.compressor, self.memory, layout, world, self.dtype)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # the number of committed exchanges
@@ -277,7 +287,10 @@ class CompressedMean:
             if idle_rows:
                 received = without_idle(received, x, idle_rows)
             is_kept = self._is_kept(received) if is_final else _none_kept(x.device)
-            mean = self._step.accept(group, proposal, received, is_kept, used)
+            if self._is_stateless:
+                mean = received.decode_mean(proposal.into)
+            else:
+                mean = self._step.accept(group, proposal, received, is_kept, used)
             least_headers.append(received.least_header)
             if mean is x and len(group) == 1:  # the mean has overwritten the caller's vector
                 means[group[0].name] = given[group[0].name]
@@ -311,13 +324,15 @@ class CompressedMean:
         Piggybacked work gives a worker's weight only after the exchange. If that is 0, ``without_idle`` reads ``g`` again. So
         ``g`` is never overwritten unless ``is_weight_known``.
         """
-        old = self.memory.old(units)
+        old = {} if self._is_stateless else self.memory.old(units)
         is_spare = (overwrites or len(units) > 1) and is_weight_known  # several parameters are stacked, and so copied
         may_overwrite = is_spare and g.dtype == self.dtype and self.memory.where is NewStates.TEMPORARY
         keys = self._keys(units, g.device)
         mean_fits_in_g = into is None and may_overwrite and g.shape[1] == 1
         mean_memory = g if mean_fits_in_g else _place_in(into, units)
         plain = Proposal(units[0], g, old, new={}, keys=keys, into=mean_memory, is_usual=self._are_usual(units, g))
+        if self._is_stateless:
+            return plain
         return self._step.propose(units, plain, may_overwrite, is_weight_known, self.holds_errors)
 
     def _are_usual(self, units: Sequence[Unit], g: Tensor) -> Tensor | None:
@@ -386,6 +401,9 @@ class CompressedMean:
 
     def advance(self, left_out: bool | Sequence[int] = False) -> None:
         """Ends a finite step. ``left_out`` has the rows whose payloads have not counted (True: all); their local states stay."""
+        self.exchanges += 1
+        if self._is_stateless:
+            return
         if left_out is True:
             self.memory.keep_kinds(self.local_kinds)
         elif left_out is not False:
@@ -394,7 +412,6 @@ class CompressedMean:
         self.memory.advance()
         if self._guard is not None:
             self._guard.advance()
-        self.exchanges += 1
 
     def commit(self, header: Header, attendance: Attendance) -> None:
         """Calls :meth:`advance`. In an elastic run, also resets the estimates if the contributors differ: see `estimates.py`."""

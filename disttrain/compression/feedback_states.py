@@ -13,6 +13,7 @@ from enum import Enum, auto
 import torch
 from torch import Tensor
 
+from disttrain.compression.alike import stack
 from disttrain.compression.compact_error import COMPACT_KINDS
 from disttrain.compression.spikes import NORM_LIMIT
 from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
@@ -105,11 +106,6 @@ class FeedbackStates:
     def advance(self) -> None:
         """Makes the second copy the present one. Without a second copy, both are the same."""
         self.now, self._next = self._next, self.now
-
-
-def stack(parts: Sequence[Tensor]) -> Tensor:
-    """``torch.stack``, but a single part is not copied."""
-    return parts[0][None] if len(parts) == 1 else torch.stack(list(parts))
 
 
 def is_expendable(name: str) -> bool:

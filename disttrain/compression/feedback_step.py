@@ -24,7 +24,7 @@ from disttrain.compression.compact_error import COMPACT_ERROR, COMPACT_KINDS, Co
 from disttrain.compression.error_feedback import Exchanged, Feedback, NoFeedback, State
 from disttrain.compression.feedback_states import FeedbackStates, NewStates, States
 from disttrain.compression.held_errors import without_resting
-from disttrain.compression.reducers import SERVER_ERROR, Delivery, Exchange, Proposal
+from disttrain.compression.reducers import SERVER_ERROR, Delivery, Exchange, Proposal, headers_are_finite
 from disttrain.compression.vector_passes import may_be_any
 from disttrain.core.parameters import Unit
 from disttrain.worlds.world import World
@@ -157,13 +157,6 @@ def _both(first: Tensor | None, second: Tensor | None) -> Tensor | None:
     if second is None:
         return first
     return first & second
-
-
-def headers_are_finite(least_headers: Sequence[Tensor]) -> Tensor:
-    """Returns whether no payload's header is 0, as a boolean on the device. The cases of length 1 only save kernel launches."""
-    joined = least_headers[0] if len(least_headers) == 1 else torch.cat(list(least_headers))
-    least = joined[0] if len(joined) == 1 else joined.amin()
-    return least != 0
 
 
 def without_idle(result: Delivery, x: Tensor, idle: Sequence[int]) -> Delivery:

@@ -379,3 +379,10 @@ def taken_apart(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """The reverse of :func:`as_message`: views of ``message [..., total]``, each ``[c, ..., b]`` as in ``like``."""
     places = message.split([len(part) * part.shape[-1] for part in like], dim=-1)
     return [place.unflatten(-1, (len(part), -1)).movedim(-2, 0) for place, part in zip(places, like, strict=True)]
+
+
+def headers_are_finite(least_headers: Sequence[Tensor]) -> Tensor:
+    """Returns whether no payload's header is 0, as a boolean on the device. The cases of length 1 only save kernel launches."""
+    joined = least_headers[0] if len(least_headers) == 1 else torch.cat(list(least_headers))
+    least = joined[0] if len(joined) == 1 else joined.amin()
+    return least != 0

@@ -42,10 +42,12 @@ OF_ROUNDS = (
     "agrees_late", "agree_later", "gradient_lanes", "merge_lane", "ends_merged", "idle_state",
 )  # fmt: skip
 """All members of ``Rounds``, which was once a part of ``Strategy``. A user's strategy counts as one, and needs every default."""
+OF_THE_WEIGHTS = ("data_part", "live", "merge_average", "merge_copies", "norm", "pieces", "reshard", "saving", "undo_drift")
+"""Former members of the driver, which its ``weights`` have now."""
 OLD_MEMBERS = {
     "Strategy": (*OF_ROUNDS, "forward_only", "probe", "share_of_ddp", "buffer_policy", "counted_steps"),
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
-    "Attachment": ("pace",),
+    "Attachment": ("pace", *OF_THE_WEIGHTS),
     "Training": ("site",),
     "World": ("guard", "exchange_facts"),
     "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),

@@ -8,7 +8,7 @@ spans two parameters. The entries between parameters are always zero. The vector
 A ``Unit`` is one parameter's place, a ``Layout`` has all places, and a ``ParameterVector`` owns the memory.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, reduce
@@ -21,6 +21,7 @@ from disttrain.core.complex_pairs import as_reals, complex_if, shape_as_reals
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted, strided_like
+from disttrain.core.shared_memory import held_elsewhere
 from disttrain.core.tensors import dtype_and_shape
 
 CACHE_LINE_BYTES = 64  # torch's own CPU allocations are aligned like this: kernels take the same path
@@ -124,18 +125,21 @@ class ParameterVector:
 
     The parameters keep their identity, so existing optimizers stay valid. By default, they are aligned to cache lines.
 
-    Three kinds of parameters cannot be views. The vector holds copies of them, which :meth:`read` and :meth:`write` synchronize:
+    Four kinds of parameters cannot be views. The vector holds copies of them, which :meth:`read` and :meth:`write` synchronize:
 
     - Parameters of a narrower dtype. The vector has the widest dtype, and ``remainders`` keeps their rounding errors, by name.
     - Parameters whose device is not their :func:`exchange_device`.
     - The ``permuted`` parameters, such as those in ``channels_last``, which keep their strides. The vector does not follow them,
       because checkpoints and other workers rely on its order.
+    - The ``staying`` parameters, whose memory other tensors share.
     """
 
     _keeps_strides = True  # if False, permuted parameters become contiguous views
     _has_warned = False
 
-    def __init__(self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None) -> None:
+    def __init__(
+        self, parameters: Mapping[str, nn.Parameter], alignment: int | None = None, staying: Collection[str] = ()
+    ) -> None:
         self.parameters = dict(parameters)
         self._names = {id(parameter): name for name, parameter in self.parameters.items()}
         named = list(self.parameters.items())
@@ -146,21 +150,26 @@ class ParameterVector:
         self._slices = dict(self.layout.named(self.x[0]))  # each parameter's place in the vector
         self.permuted = {name: p for name, p in named if self._keeps_strides and is_permuted(p)}
         self._memory: dict[str, Tensor] = {}  # the memory that each parameter is to have; reclaim() moves it there
-        self._exact_copies: list[str] = []
+        self.exact_copies: dict[str, nn.Parameter] = {}
+        self.staying: list[str] = []  # those that would otherwise be views
         self.remainders: dict[str, Tensor] = {}
         for name, parameter in named:
-            self._assign_memory(name, parameter)
+            self._assign_memory(name, parameter, stays=name in staying)
         self.reclaim()
         self.read()
 
-    def _assign_memory(self, name: str, parameter: Tensor) -> None:
+    def _assign_memory(self, name: str, parameter: nn.Parameter, stays: bool) -> None:
         """Decides whether a parameter is a rounded copy of its place in the vector, an exact copy, or a view."""
         if parameter.dtype.to_real() != self.x.dtype:
             self._memory[name] = parameter.data
             self.remainders[name] = torch.zeros_like(self._slices[name])
         elif parameter.device != self.x.device or name in self.permuted:
             self._memory[name] = parameter.data
-            self._exact_copies.append(name)
+            self.exact_copies[name] = parameter
+        elif stays:
+            self._memory[name] = parameter.data
+            self.exact_copies[name] = parameter
+            self.staying.append(name)
         else:
             self._memory[name] = self._view_for(self._slices[name], parameter)
 
@@ -173,7 +182,8 @@ class ParameterVector:
         view = place.new_empty(0).set_(storage).view(place.shape)
         view = complex_if(parameter, view)
         # A 1 × 1 kernel in channels_last is contiguous too. Only its strides tell torch which format the output should have.
-        return view.as_strided(view.shape, parameter.stride()) if parameter.is_contiguous() else view
+        view = view.as_strided(view.shape, parameter.stride()) if parameter.is_contiguous() else view
+        return view.data  # which keeps no base, so that only this tensor and the parameter use the storage
 
     @torch.no_grad()
     def reclaim(self, only: Iterable[Tensor] | None = None) -> None:
@@ -199,7 +209,7 @@ class ParameterVector:
             if was_converted and not self._has_warned:
                 self._has_warned = True
                 logger.warning(CONVERTED_LATE.format(name=name))
-            _move(parameter, memory)
+            move(parameter, memory)
 
     def undo_conversions(self) -> None:
         """Reclaims the parameters whose strides have changed, as by ``module.to(memory_format=…)``. It runs before a forward."""
@@ -210,7 +220,12 @@ class ParameterVector:
         """Makes the ``permuted`` parameters contiguous, for workers whose memory formats differ. They do not become views."""
         for name, parameter in self.permuted.items():
             self._memory[name] = torch.empty_like(parameter, memory_format=torch.contiguous_format)
-            _move(parameter, self._memory[name])
+            move(parameter, self._memory[name])
+
+    @property
+    def memory(self) -> list[Tensor]:
+        """The tensors by which this object holds the parameters' memory."""
+        return list(self._memory.values())
 
     def is_in_vector(self, parameter: Tensor) -> bool:
         """Returns whether a parameter has the memory that the vector has given it."""
@@ -237,8 +252,8 @@ class ParameterVector:
 
     def _copy(self, sources: Mapping[str, Tensor], targets: Mapping[str, Tensor]) -> None:
         """Copies the parameters that have the vector's dtype, but are not views of it."""
-        read = [as_reals(sources[name]) for name in self._exact_copies]
-        written = [as_reals(targets[name]) for name in self._exact_copies]
+        read = [as_reals(sources[name]) for name in self.exact_copies]
+        written = [as_reals(targets[name]) for name in self.exact_copies]
         if read and read[0].device == written[0].device:
             torch._foreach_copy_(written, read)
         else:
@@ -260,13 +275,14 @@ class ParameterVector:
         return [*(as_reals(self._memory[name]) for name in self.remainders), *self.remainders.values()]
 
     def release(self) -> None:
-        """Gives the parameters memory of their own again."""
+        """Gives the parameters memory of their own again, unless other tensors share theirs by now, and would not follow."""
+        held = held_elsewhere(self.parameters, self.memory) if self._keeps_strides else ()
         for name, parameter in self.parameters.items():
-            if parameter.data_ptr() == self._slices[name].data_ptr():
+            if parameter.data_ptr() == self._slices[name].data_ptr() and name not in held:
                 parameter.data = parameter.data.clone()
 
 
-def _move(parameter: Tensor, memory: Tensor) -> None:
+def move(parameter: Tensor, memory: Tensor) -> None:
     """Gives a parameter other memory, with its values. Its gradient follows the new strides, as fused optimizers need."""
     has_other_strides = parameter.stride() != memory.stride()
     memory.copy_(parameter)

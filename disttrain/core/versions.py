@@ -58,10 +58,10 @@ class Format:
         return content
 
 
-CHECKPOINT = Format("checkpoint", 15)
-CONFIG = Format("config", 12)
+CHECKPOINT = Format("checkpoint", 16)
+CONFIG = Format("config", 13)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 8)
+ATTACH_STATE = Format("attach state", 9)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 HOOK_STATE = Format("hook state", 1)
 """The ``state_dict`` of a ``CommHookState``."""

@@ -1,23 +1,22 @@
 """Runs a strategy inside each ``optimizer.step()``, through torch's own hooks. The optimizer stays the object that the user made.
 
 1. The step pre-hook unscales and clips the gradients, calls the strategy's ``before_step``, and sets the learning rate. It also
-   exchanges the gradients if backward has not: under a delay, and through a hub.
+   lets the route exchange the gradients, if backward has not.
 2. The optimizer steps. A pre-hook cannot cancel that, so it drops the gradients of a step that must change nothing.
 3. The step post-hook calls the strategy's ``after_step``, which starts rounds and applies their means.
 
-Many small methods exist so that the drivers of sharded and elastic runs can override them. `base.py` has the driver's state:
-
-- ``_gradients`` exchanges gradients inside the step, and ``_hook`` through DDP in backward. Each is None if it is not used.
-- ``_weights`` keeps the strategy's vector consistent with the parameters. It is None for a sharded model.
-- ``_trials``, ``_late_sending`` and ``_common_steps`` serve a *delay*, under which a step applies the previous step's mean.
-- ``_ends`` is an ExitStack that removes the hooks when the strategy is detached.
+The driver holds two objects, which are chosen when the strategy is attached. Its *weights* know where the parameters lie
+(`model_state/weights.py`), and its *route* how gradients reach the strategy (`routes/base.py`).
 
 A strategy is ``replicated`` if all workers have equal weights after every step, and ``lockstep`` if they stay within a round.
+A *pass* is one forward and backward.
 """
 
 import math
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from typing import Any
 from weakref import WeakSet
 
@@ -30,18 +29,23 @@ from disttrain.core.log import logger
 from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import replaced
-from disttrain.driver.base import DriverBase, PassesMissing
-from disttrain.driver.ddp.switches import shares_buffers
+from disttrain.driver.balance.balancer import Balancer
+from disttrain.driver.ddp.switches import Wrapper
+from disttrain.driver.model_state.buffers import RunningStatistics
+from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.driver.optimizers.accumulation import Accumulation
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, LearningRates
+from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
 from disttrain.driver.optimizers.unseen_steps import UnseenSteps
+from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.status import StatusExchange
+from disttrain.driver.step_counts import StepCounts
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.optim.several import SeveralOptimizers, members_of
-from disttrain.strategies.roles import ForwardOnly, delays_gradients, late_gradients_of, rounds_of
-from disttrain.worlds.drift import replicated_state
+from disttrain.strategies.roles import ForwardOnly, rounds_of
 from disttrain.worlds.same_start import logs_for_host
 
 MOST_NON_FINITE = 20
@@ -53,17 +57,83 @@ followed: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
 
 
-class Stepping(DriverBase):
-    """Runs a strategy's part of each step of a module, and of the optimizer that :meth:`follow` is given.
+class PassesMissing(UserError):
+    """``optimizer.step()`` was called before the last backward pass of the step. ``Run.accumulate()`` catches this."""
 
-    All methods run in the loop's thread, most of them inside ``optimizer.step()``. Only the :class:`GradientHook` runs in others.
+
+class Stepping:
+    """Runs a strategy's part of each step of the optimizer that :meth:`follow` is given.
+
+    All methods run in the loop's thread, most of them inside ``optimizer.step()``. ``wrapper`` is torch's DDP around the module,
+    if there is one. Closing ``weights.undo`` removes all hooks, also the route's and the driver's.
 
     A step whose gradients are not finite changes nothing. Where gradients are averaged, every worker sees the same ones and
     decides alike, so this needs no exchange.
+
+    Attributes:
+        world: the world for the driver's own exchanges, which do not enter the model.
+        clip_norm: the norm to which the driver clips a step's gradients, after any exchange; None: it does not.
+        gradient_norm: the norm of the last step's gradients, before clipping.
+        seconds: the total time in the optimizer's step, without the time spent waiting for other workers.
+        passes: the number of backward passes whose gradients a step averages.
+        passes_made: the passes of this step before the present one.
+        completes: whether the present pass is the step's last.
+        accumulates: returns whether more backward passes follow in this step. A Trainer sets it, because it knows that.
+        fresh_steps: the steps made so far of a short warm-up. A worker that joins a run sets it to 0, as its optimizer has no
+            moments yet.
     """
 
-    fresh_steps = WARM_UP_STEPS
-    """The steps made so far of a short warm-up. A worker that joins a run sets it to 0, as its optimizer has no moments yet."""
+    optimizer: Optimizer
+
+    def __init__(self, weights: ModelWeights, route: GradientRoute, wrapper: Wrapper | None = None) -> None:
+        self.weights = weights
+        self.route = route
+        self._wrapper = wrapper or Wrapper(weights.module)
+        self.strategy = weights.strategy
+        self.world = weights.world
+        self.counts = StepCounts()
+        self.clip_norm: float | None = None
+        self.gradient_norm = float("nan")
+        self.seconds = 0.0
+        self.passes = 1
+        self.passes_made = 0
+        self.completes = True
+        self.accumulates: Callable[[], bool] = lambda: False
+        self.fresh_steps = WARM_UP_STEPS
+        self._own_norm: Tensor | None = None  # of this worker's own gradients, where they are exchanged in the step
+        self._statistics = RunningStatistics(weights.module)
+        self._undo = weights.undo
+        self._during_step = self._undo.enter_context(ExitStack())  # is closed after each step of the optimizer
+        self._lent_rates = ExitStack()  # gives the optimizer its own rates back, after the strategy's part of the step
+        self.scaling = LossScaling(self.strategy, self._undo, route.waits_for_the_step)
+
+    @cached_property
+    def balancer(self) -> Balancer:
+        """The balancer, which gives slower workers fewer samples or steps."""
+        return Balancer(self.strategy, self.counts)
+
+    @cached_property
+    def status(self) -> StatusExchange:
+        """The exchange of the workers' losses, speeds and stop requests."""
+        return StatusExchange(self.strategy, self.balancer)
+
+    @property
+    def module(self) -> nn.Module:
+        return self.weights.module
+
+    @property
+    def model(self) -> nn.Module:
+        """The module to call: the user's, or torch's DDP around it."""
+        return self._wrapper.model
+
+    @property
+    def is_in_join(self) -> bool:
+        return self._wrapper.is_in_join
+
+    @property
+    def averages_gradients_in_step(self) -> bool:
+        """Whether gradients are exchanged in the optimizer's step. A worker then steps even if it has not trained."""
+        return self.route.ends_in_the_step
 
     def follow(
         self,
@@ -84,14 +154,15 @@ class Stepping(DriverBase):
             wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
         """
         members = members_of(optimizer)  # several if the loop steps several optimizers, which `optimizer` then stands for
-        self._optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.strategy, is_whole=self._weights is not None)
+        self._optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.weights)
         for member in members:
             refuse_closures(member)
             if isinstance(member, MatrixOptimizer):
                 member.agree(self.strategy.world)
         self._rates = LearningRates(optimizer, multiplier)
-        only_averages_gradients = self.strategy.replicated and self.strategy.reduces_gradients
-        if not only_averages_gradients:  # otherwise the kind of optimizer does not matter to the strategy
+        self._has_a_schedule = multiplier is not None
+        has_no_rounds = self.strategy.replicated and self.strategy.reduces_gradients
+        if not has_no_rounds:  # otherwise the kind of optimizer does not matter to the strategy
             self.strategy.context.note_optimizer(optimizer)
         self.strategy.follow(optimizer)
         self.optimizer = optimizer
@@ -99,37 +170,30 @@ class Stepping(DriverBase):
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
         self.clip_norm = clip_norm
-        self._num_first_groups = len(optimizer.param_groups)
-        if self._weights is not None:
-            self._weights.follow(optimizer, wrappers)
-            self._widen_if_needed(0)
-            if self._hook is not None:
-                self._hook.follow(optimizer, self._weights.ignored)
+        self.weights.follow(optimizer, wrappers)
+        self._widen_if_needed(0)
         if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
         self._register_step_hooks(optimizer)
         self._watch_for_unseen_steps()
-        self._follow_the_choice()
+        self.route.follow(self)
 
     def _register_step_hooks(self, optimizer: Optimizer) -> None:
         for member in {optimizer, *members_of(optimizer)}:
             if hasattr(member, "checks_gradients"):  # the driver checks them, and each further check waits for a GPU
                 member.checks_gradients = False
-                self._ends.callback(setattr, member, "checks_gradients", True)
+                self._undo.callback(setattr, member, "checks_gradients", True)
             followed.add(member)
-            self._ends.callback(followed.discard, member)
+            self._undo.callback(followed.discard, member)
         if isinstance(optimizer, SeveralOptimizers):
-            optimizer.register_hooks(self._ends, self._exchanges_only_in_the_step)
-        self._ends.callback(optimizer.register_step_pre_hook(self._before_step).remove)
-        self._ends.callback(optimizer.register_step_post_hook(self._after_step).remove)
+            optimizer.register_hooks(self._undo, lambda: self.route.waits_for_the_step)
+        self._undo.callback(optimizer.register_step_pre_hook(self._before_step).remove)
+        self._undo.callback(optimizer.register_step_post_hook(self._after_step).remove)
 
     def _watch_for_unseen_steps(self) -> None:
         world = self.strategy.world
         if world.size > 1 and logs_for_host(world):
-            self._unseen_steps = UnseenSteps(self.module, lambda: self.counts.steps, self._ends)
-
-    def _exchanges_only_in_the_step(self) -> bool:
-        return self._gradients is not None and self._gradients.waits_for_the_step
+            self._unseen_steps = UnseenSteps(self.module, lambda: self.counts.steps, self._undo)
 
     @property
     def learning_rate(self) -> Any:
@@ -140,6 +204,58 @@ class Stepping(DriverBase):
     def local_optimizer(self) -> Optimizer:
         """The optimizer that holds this worker's state: the followed optimizer, or its local part under ZeRO."""
         return getattr(self.optimizer, "members_part", self.optimizer)
+
+    def reclaim(self, has_ended: bool = False) -> None:
+        """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
+        self.route.take_back()
+        self.weights.reclaim(has_ended)
+
+    def update_ddp_sync(self) -> None:
+        """Turns DDP's gradient sync on or off for the next backward. Call it whenever the strategy's state was changed."""
+        self._wrapper.update_sync()
+
+    # --- gradient accumulation ----------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def accumulating(self) -> Iterator[None]:
+        """Context in which backward accumulates this worker's own gradients without exchanging them."""
+        with self._wrapper.accumulating(), self.weights.accumulating():
+            yield
+
+    @contextmanager
+    def one_pass(self, passes: int) -> Iterator[bool]:
+        """Context for one of a step's ``passes``. Yields whether it is the last.
+
+        In an earlier pass, ``optimizer.step()`` raises :class:`PassesMissing`, which ends the context without an error.
+        """
+        self.completes = self.passes_made == passes - 1
+        self.hold_gradients(self.passes_made > 0)
+        try:
+            with ExitStack() as stack:
+                if not self.completes:
+                    stack.enter_context(suppress(PassesMissing))
+                    stack.enter_context(self.accumulating())
+                stack.enter_context(self._accumulation.one_pass(self.passes, self.completes))
+                yield self.completes
+        finally:
+            self.hold_gradients(False)
+            self.completes = self.passes == 1  # outside this context, only a step of one pass is complete
+
+    def begin_the_step_again(self) -> None:
+        """Forgets the passes so far. The caller drops their gradients."""
+        self.passes_made = 0
+        self._accumulation.end_step()
+
+    def hold_gradients(self, hold: bool) -> None:
+        """Disables or restores ``zero_grad()``.
+
+        Many loops call it before each backward, which would drop a step's earlier passes.
+        """
+        for owner in (self.optimizer, self.module, self.model):
+            if hold:
+                vars(owner)["zero_grad"] = _keep_gradients  # an instance's attribute hides its class's method
+            elif vars(owner).get("zero_grad") is _keep_gradients:
+                del vars(owner)["zero_grad"]
 
     # --- before the optimizer's step ----------------------------------------------------------------------------------------
 
@@ -163,12 +279,8 @@ class Stepping(DriverBase):
             self.scaling.forget_the_pass()
             passes = f"training.gradient_accumulation={self.passes}"
             raise PassesMissing(f"{passes}: put forward, backward and optimizer.step() into `with run.accumulate():`")
-        if self._trials is not None and delays_gradients(self.strategy):
-            if self._is_in_join():
-                raise UserError("join() cannot stand in for a worker under delay=1: set delay=0, or remove join()")
-            self._trials.before_step()
-        if self._late_sending is not None:
-            self._late_sending.end_step()
+        self.route.before_step()
+        self.weights.begin_step(self.counts.steps)
         self._prepare_step()
         if closure is None:
             return None
@@ -181,14 +293,8 @@ class Stepping(DriverBase):
                             "loss = optimizer.step(closure), with a function that returns the loss")  # fmt: skip
         self.reclaim()
         assert isinstance(self.strategy, ForwardOnly)
-        with training_mode(self.module, False), self.live():
-            return self.strategy.probe(lambda: self._loss_at_the_vector(closure).reshape(1))[0]
-
-    def _loss_at_the_vector(self, closure: Callable[[], Tensor]) -> Tensor:
-        """Returns this worker's loss with the parameters that the strategy has now."""
-        if self._weights is not None:
-            self._weights.vector.write()
-        return closure()
+        with training_mode(self.module, False), self.weights.live():
+            return self.strategy.probe(lambda: self.weights.loss_at_the_vector(closure).reshape(1))[0]
 
     def _prepare_step(self) -> None:
         """Counts the step, unscales and clips the gradients, and sets the rates. Drops the gradients if nothing may move."""
@@ -205,26 +311,26 @@ class Stepping(DriverBase):
         if not self.balancer.open_step(has_gradients=has_trained):  # a slow worker skips this step
             _drop_gradients(parameters)  # zeros that zero_grad() has left would move the optimizer's moments
             parameters = []
+        ends_in_the_step = self.route.ends_in_the_step
         with traffic.during("optimizer", "clip"):
             overflow = self._unscale_gradients(parameters)
-            if self._gradients is None:  # otherwise they are clipped after their exchange, below
-                self.gradient_norm = self._clip(parameters, self.norm(_dense_gradients(parameters)), overflow)
-        if self._switches is not None and self.gradient_norm > 0:  # otherwise there was no backward pass
-            self._switches.check_the_exchange()
-        if self._keeps_own_buffers() and logs_for_host(self.strategy.world):
-            self._buffers.warn_of_unshared_changes(self.counts.steps)
+            if not ends_in_the_step:  # otherwise they are clipped after their exchange, below
+                self.gradient_norm = self._clip(parameters, self.weights.norm(_dense_gradients(parameters)), overflow)
+        if self.gradient_norm > 0:  # otherwise there was no backward pass
+            self._wrapper.check_the_exchange()
+        if not self._wrapper.shares_buffers and self.weights.keeps_own_buffers and logs_for_host(self.strategy.world):
+            self._wrapper.buffers.warn_of_unshared_changes(self.counts.steps)
         is_finite = math.isfinite(self.gradient_norm)
-        if parameters and self._gradients is None:
+        if parameters and not ends_in_the_step:
             self._count_step(is_finite)
 
         with traffic.during("strategy", "before the step"):
             self._widen_if_needed(self.counts.steps)
-            if self._gradients is not None:
+            if ends_in_the_step:
                 is_finite = self._exchange_in_the_step(parameters, overflow)
                 parameters = self._with_gradients()
-            if self._trials is not None:
-                self._trials.check_writes()  # the host has just read the norm, so this waits for nothing more
-            self._strategy_allows_step = self._open_step()
+            self.route.check_the_step()
+            self._strategy_allows_step = self.weights.before_step(self.counts.steps)
 
         if self._strategy_allows_step and math.isfinite(self.gradient_norm):
             self._set_rates()
@@ -233,7 +339,8 @@ class Stepping(DriverBase):
             self.counts.consecutive_skips += 1
             _drop_gradients(parameters)  # no optimizer moves a parameter that has no gradient
         self._during_step.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
-        self._during_step.enter_context(self._optimizers_traffic.counting())
+        if self._optimizers_traffic.may_send:
+            self._during_step.enter_context(self._optimizers_traffic.counting())
         self._step_started_at = self._busy_clock()
 
     def _with_gradients(self) -> list[Tensor]:
@@ -241,10 +348,13 @@ class Stepping(DriverBase):
 
     def _unscale_gradients(self, parameters: list[Tensor]) -> Tensor | float:
         """Divides the gradients by the scaler's factor and by their passes. Returns 0, or infinity after an overflow."""
-        gradients: list[Any] = [p.grad for p in parameters]
-        overflow = self.scaling.unscale(gradients)
-        self._accumulation.divide(self.passes)
-        self._accumulation.end_step()
+        overflow: Tensor | float = 0.0
+        if self.scaling.scaler is not None or hasattr(self.optimizer, "found_inf"):  # which a scaler sets that we do not know
+            gradients: list[Any] = [p.grad for p in parameters]
+            overflow = self.scaling.unscale(gradients)
+        if self.passes > 1:
+            self._accumulation.divide(self.passes)
+            self._accumulation.end_step()
         return overflow
 
     def _clip(self, parameters: list[Tensor], norm: Tensor, overflow: Tensor | float = 0.0) -> float:
@@ -253,34 +363,23 @@ class Stepping(DriverBase):
             nn.utils.clip_grads_with_norm_(parameters, self.clip_norm, norm)
         return float(norm + overflow)
 
-    def _keeps_own_buffers(self) -> bool:
-        """Returns whether to warn of buffers that training changes: plain DDP would broadcast them now, and we do not."""
-        strategy = self.strategy
-        are_shared = self._hook is not None and shares_buffers(strategy)
-        return strategy.lockstep and strategy.world.has_others and not are_shared
-
     def _widen_if_needed(self, step: int) -> None:
-        """Adds to the strategy's vector the parameters that the optimizer has begun to train, such as an unfrozen layer's."""
-        if self._weights is None:
-            if len(self.optimizer.param_groups) != self._num_first_groups:
-                raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
-        elif self._weights.widen_if_needed(step):
-            self._follow_the_vector(self._weights.vector)
+        """Lets the strategy take in the parameters that the optimizer has begun to train, such as an unfrozen layer's."""
+        if self.weights.widen_if_needed(step):
+            self.route.follow_new_parameters()
 
-    def _open_step(self) -> bool:
-        """Calls the strategy's ``before_step``, and returns whether that lets the optimizer step."""
-        return self.strategy.before_step() if self._weights is None else self._weights.before_step(self.counts.steps)
-
-    def _set_rates(self) -> None:
-        if self._gradients is not None:  # all workers must make the same step, so none has a warm-up of its own
-            self._rates.set(self.counts.updates)
-            self._lend_common_rates()
-            return
+    def _set_rates(self, may_warm_up: bool = True) -> None:
+        """Sets the rates for this step. Workers that apply one mean must make the same step, so none has a warm-up of its own."""
+        is_common = self.route.ends_in_the_step
         warm_up = 1.0
-        if self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
+        if may_warm_up and not is_common and self.fresh_steps < WARM_UP_STEPS and self.gradient_norm > 0:
             self.fresh_steps += 1
             warm_up = self.fresh_steps / WARM_UP_STEPS
-        self._rates.set(self.counts.updates, warm_up)
+        if self._has_a_schedule or warm_up < 1:
+            self._rates.set(self.counts.updates, warm_up)
+            self._lent_rates.callback(self._rates.give_back)
+        if is_common:
+            self._lend_common_rates()
 
     def _lend_common_rates(self) -> None:
         """Does nothing among fixed workers. An elastic run sets the rates that its workers have agreed on, for one step."""
@@ -303,10 +402,9 @@ class Stepping(DriverBase):
 
     def _exchange_in_the_step(self, parameters: list[Tensor], overflow: Tensor | float) -> bool:
         """Gives the parameters the workers' mean, and counts the step. Returns whether this worker's own gradient was finite."""
-        assert self._gradients is not None
         self._own_norm = None
-        if parameters and not self._gradients.are_means:
-            self._own_norm = self.norm(_dense_gradients(parameters))
+        if parameters and not self.route.are_means:
+            self._own_norm = self.weights.norm(_dense_gradients(parameters))
         return self._exchange_and_count(bool(parameters), overflow)
 
     def _exchange_and_count(self, has_gradients: bool, overflow: Tensor | float) -> bool:
@@ -328,34 +426,30 @@ class Stepping(DriverBase):
 
     def _take_the_mean(self, has_gradients: bool) -> None:
         """Exchanges the gradients, and clips their mean."""
-        late = late_gradients_of(self.strategy)
-        if self._common_steps is not None and late is not None:
-            self._common_steps.before_step(self.counts.steps - 1, waits_for_its_mean=bool(late.waits_left))
+        self.weights.before_exchange(self.counts.steps)
         norm = self._reduce_gradients(has_gradients)
         self.gradient_norm = self._clip(self._with_gradients(), norm)
 
     def _reduce_gradients(self, has_gradients: bool) -> Tensor:
         """Replaces the gradients by the workers' mean, and returns its norm."""
-        assert self._gradients is not None
-        return self._gradients.reduce(has_gradients)
+        return self.route.exchange(has_gradients)
 
     # --- after the optimizer's step -----------------------------------------------------------------------------------------
 
     def _after_step(self, *_: Any) -> None:
         """Runs as the optimizer's step post-hook. Raises a RuntimeError if this worker has diverged."""
         traffic = self.strategy.world.traffic
-        if self._trials is not None and delays_gradients(self.strategy):
-            self._trials.after_step(self.optimizer, self._own_clipping_factor())
+        self.route.after_step()
         self.seconds += self._busy_clock() - self._step_started_at
         self._during_step.close()
         if self._strategy_allows_step:
             with torch.no_grad(), traffic.during("strategy", "after the step"):
                 self._close_step()
-        self._rates.give_back()
+        self._lent_rates.close()
         self._end_step()
         self._check_for_divergence()
 
-    def _own_clipping_factor(self) -> Tensor | float:
+    def own_clipping_factor(self) -> Tensor | float:
         """Returns the factor that would have clipped this worker's own gradients. It does not wait for a GPU."""
         if self.clip_norm is None or self._own_norm is None:
             return 1.0
@@ -363,27 +457,21 @@ class Stepping(DriverBase):
 
     def _close_step(self) -> None:
         """Runs the strategy's ``after_step``. Now and then, it also checks that replicas are still equal."""
-        with self._moving():
-            self._advance_strategy()
-        if self._drift is not None and self._drift.is_due(self.counts.steps) and not self._is_in_join():
-            assert self._weights is not None
-            state = replicated_state(self.optimizer, self._weights.vector.parameters.values())
-            # The strategy's own state that is equal on all workers is included, except under a delay, where a job is changing it.
-            shared = () if delays_gradients(self.strategy) else self.strategy.shared.values()
-            with self.live():
-                self._drift.check(self.counts.steps, self.strategy.x, [*state, *shared], self.optimizer)
+        self.weights.after_step(self.counts.steps, self._advance_strategy)
+        if not self.is_in_join:
+            self.weights.undo_drift_if_due(self.counts.steps)
 
     def _advance_strategy(self) -> None:
         """Calls the strategy's ``after_step``. An elastic run overrides this, to put that off while a round is late."""
         self.strategy.after_step()
 
     def _end_step(self) -> None:
-        """Prepares the balancer, the delay's hooks and DDP for the next step."""
+        """Prepares the balancer, the route and DDP for the next step."""
         self.balancer.prepare()
-        if self._is_in_join():  # a worker that has ended answers only DDP's collectives, and would not exchange timings
+        if self.is_in_join:  # a worker that has ended answers only DDP's collectives, and would not exchange timings
             self.balancer.measures = False
         self.status.after_optimizer_step(self.counts.steps)
-        self._follow_the_choice()
+        self.route.prepare()
         self.update_ddp_sync()
 
     # --- steps in which only other workers train ----------------------------------------------------------------------------
@@ -399,19 +487,20 @@ class Stepping(DriverBase):
     def skip_update(self) -> None:
         """Skips a step in which only other workers have trained. The strategy and the schedule go on."""
         if isinstance(self.strategy, ForwardOnly):
-            with self.live():
+            with self.weights.live():
                 self.strategy.probe(lambda: torch.zeros(1, device="cpu"))  # probing rounds the weights, as on the others
         self.counts.steps += 1
         self.balancer.open_step(has_gradients=False, skips=True)
-        if self._gradients is not None:
+        ends_in_the_step = self.route.ends_in_the_step
+        if ends_in_the_step:
             self._take_the_mean(has_gradients=False)
-        if self._open_step():
-            self._rates.set(self.counts.updates)
-            if self._gradients is not None:
+        if self.weights.before_step(self.counts.steps):
+            self._set_rates(may_warm_up=False)
+            if ends_in_the_step:
                 self._step_without_hooks()
             self.counts.updates += 1
             self._close_step()
-            self._rates.give_back()
+            self._lent_rates.close()
         self._end_step()
 
     def _step_without_hooks(self) -> None:
@@ -419,7 +508,6 @@ class Stepping(DriverBase):
 
         The caller may be inside such a hook.
         """
-        self._lend_common_rates()
         if math.isfinite(self.gradient_norm):
             for member in members_of(self.optimizer):
                 with replaced(member, "_optimizer_step_pre_hooks", {}), replaced(member, "_optimizer_step_post_hooks", {}):
@@ -433,7 +521,8 @@ class Stepping(DriverBase):
         strategy = self.strategy
         is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
         strategy.context.validity.count_step(is_finite, is_fault)
-        self._statistics.after_step(is_finite, memory=self._steps_to_roll_back)
+        if self._statistics.norms:
+            self._statistics.after_step(is_finite, memory=self._steps_to_roll_back)
         is_first_fault = is_fault and strategy.context.validity.faults == 1
         if is_first_fault and strategy.lockstep and self._checks_own_gradients:
             self._warn_of_non_finite_gradients()
@@ -477,12 +566,15 @@ class Stepping(DriverBase):
         An elastic run calls it when it puts a diverged worker back on the common model.
         """
         self._optimizer_reset.forget()
-        if self._weights is not None:
-            self._weights.renew_copies()
+        self.weights.renew_copies()
         self.scaling.recover()
         self._statistics.go_back()
         self.fresh_steps = 0
         self.counts.consecutive_skips = 0
+
+
+def _keep_gradients(set_to_none: bool = True) -> None:
+    """Stands in for ``zero_grad``."""
 
 
 def _drop_gradients(parameters: list[Tensor]) -> None:

@@ -20,18 +20,20 @@ from disttrain.core.dtensors import sharded_parts
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
-from disttrain.driver.attachment import Attachment, followed
+from disttrain.driver.attachment import Attachment
 from disttrain.driver.balance.settings import PaceSetting
 from disttrain.driver.model_function import tokenizer_metadata
+from disttrain.driver.stepping import followed
 from disttrain.integrations.beginning import Starter, begin_alone, connect
 from disttrain.integrations.choice import chosen
+from disttrain.integrations.comm_hook import needs_no_optimizer
 from disttrain.integrations.divided_optimizer import warn_of_own_division
 from disttrain.integrations.first_broadcast import warn_of_broadcast
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.request import Request
 from disttrain.integrations.unwrapping import innermost, parameter_ids, unwrap
 from disttrain.optim import OptimizerConfig
-from disttrain.strategies import LocalConfig, OneByteConfig, StrategyConfig
+from disttrain.strategies import DDPConfig, LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import logs_for_host
@@ -159,7 +161,9 @@ def begin(model: nn.Module, optimizer: Any, request: Request, world: TorchWorld 
     config = request.strategy
     if isinstance(world, StackedWorld):  # there are no other processes
         # one_byte computes no gradients, so even a single process needs it to learn anything.
-        alone = config if isinstance(config, OneByteConfig) else LocalConfig()
+        alone: StrategyConfig = config if isinstance(config, OneByteConfig) else LocalConfig()
+        if needs_no_optimizer(config):  # as among several processes, the weights stay in place, and the state has no copy
+            alone = DDPConfig()
         logger.info("one process: it trains without a strategy")
         return begin_alone(module, [optimizer], alone, config.name, request.seed)
     account = Account(Starter(world, model, request).start(optimizers), config.name)

@@ -59,8 +59,7 @@ class Starter:
             attached = self._attach(strategy, seed)
             compare_optimizers(world, strategy, optimizer)
             attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-        sees_own_gradient = attached.averages_gradients_in_step and not attached.sends_in_backward
-        if sees_own_gradient and not request.hands_over_clipping and logs_for_host(world):
+        if attached.route.waits_for_the_step and not request.hands_over_clipping and logs_for_host(world):
             logger.info(OWN_GRADIENT)
         self._weigh_workers(attached.balancer)
         return attached

@@ -6,27 +6,26 @@ This file must not have ``from __future__ import annotations``: DDP checks the h
 """
 
 from collections.abc import Callable, Mapping
-from functools import reduce
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.admission import admit
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.parameters import check_alike, lay_out
-from disttrain.core.tensors import first_difference
 from disttrain.core.versions import HOOK_STATE
-from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.driver.ddp.switches import check_for_gradients
 from disttrain.driver.handshake import handshake_for_attach
+from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.integrations.choice import chosen
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import DDPConfig, InGroupsConfig
+from disttrain.strategies.restoring import restore_states
 from disttrain.strategies.roles import HasArrangement
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -90,14 +89,9 @@ class CommHookState:
         config = strategy if isinstance(strategy, StrategyConfig) and not settings else chosen(strategy, settings)
         refuse_what_needs_an_optimizer(config)
         admit(model.module, model.parameters_to_ignore, keeps_its_memory=True)
-        named = model.module.named_parameters()
-        trained = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
-        with users_mistakes():
-            check_alike(list(trained.items()), dtypes=False)
-        self.strategy = _begin_strategy(model, config, trained)
-        assert isinstance(self.strategy.world, TorchWorld)
-        skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
-        self.hook = GradientHook(self.strategy, trained, self.strategy.world, skips_buckets=skips_buckets)
+        weights = _begin_strategy(model, config)
+        self.strategy = weights.strategy
+        self.hook = DDPRoute(self.strategy, weights.parameters, model)
         if scaler is not None:
             follow_the_scale(self.strategy, lambda device: scaler.scale(torch.ones((), device=device)))
 
@@ -113,7 +107,6 @@ class CommHookState:
         states = {name: tensor.to(CPU, copy=True) for name, tensor in (strategy.shared | strategy.local).items()}
         return {"strategy": states, "worker": self._worker(), "arrangement": self._arrangement()} | HOOK_STATE.stamp
 
-    @torch.no_grad()
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restores a state. If it does not fit, this raises a ValueError and changes nothing.
 
@@ -133,13 +126,7 @@ class CommHookState:
         if strategy.local and saved["arrangement"] != self._arrangement():
             size = saved["arrangement"].get("group_size", 1)
             raise ValueError(f"the state is of other groups of workers: give group_size={size}, or load none")
-        live = strategy.shared | strategy.local
-        difference = first_difference(live, saved["strategy"])
-        if difference:
-            name, present, stored = difference
-            raise ValueError(f"the state is of another model or strategy: {name} is {stored} in it, and {present} here")
-        for name, tensor in live.items():
-            tensor.copy_(saved["strategy"][name])
+        restore_states(strategy, saved["strategy"])
 
     def _worker(self) -> list[int]:
         return [self.strategy.world.rank, self.strategy.world.size]
@@ -172,18 +159,14 @@ def follow_the_scale(strategy: Strategy, loss_scale: LossScale) -> None:
         strategy.context.loss_scale = lambda: loss_scale(device)
 
 
-def _begin_strategy(ddp: DistributedDataParallel, config: StrategyConfig, trained: dict[str, nn.Parameter]) -> Strategy:
-    """Returns a strategy that has begun among the workers of ``ddp``. It never moves weights, so its vector has no memory."""
-    device = next(iter(trained.values())).device
-    dtype = reduce(torch.promote_types, {p.dtype.to_real() for p in trained.values()})
-    layout = lay_out(list(trained.items()))
+def _begin_strategy(ddp: DistributedDataParallel, config: StrategyConfig) -> WholeWeights:
+    """Begins a strategy among the workers of ``ddp``, whose weights stay in place."""
+    device = next(p.device for p in ddp.module.parameters() if p.requires_grad)
     prepare_gloo(ddp.process_group)
     world = TorchWorld(ddp.process_group, device=device)
     handshake_for_attach(world, None, config, steps=None, seed=0)
     with users_mistakes(f"strategy {config.name}: "):
         config.check_world(world.size)
-        strategy = config.build()
-        strategy.context.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
-        strategy.begin(torch.zeros(1, 1, dtype=dtype, device=device).expand(1, layout.d), layout, world)
-        check_for_gradients(ddp.module, ddp, strategy)
-    return strategy
+        weights = WholeWeights(ddp.module, config.build(), world, ddp=ddp)
+        check_for_gradients(ddp.module, ddp, weights.strategy)
+    return weights

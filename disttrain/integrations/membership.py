@@ -71,7 +71,7 @@ class FixedMembership(Membership):
         self._attached = account.attached
 
     def data_part(self) -> tuple[int, int]:
-        return self._attached.data_part
+        return self._attached.weights.data_part
 
     def trains(self) -> bool:
         return self._attached.trains()
@@ -83,7 +83,7 @@ class FixedMembership(Membership):
         self._attached.load_state_dict(state_dict)
 
     def merge_average(self, average: nn.Module) -> None:
-        self._attached.merge_average(average)
+        self._attached.weights.merge_average(average)
 
     def merge(self) -> None:
         self._attached.finish()

@@ -17,10 +17,12 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.accounts import Account
+from disttrain.driver.attachment import Attachment
 from disttrain.driver.handshake import handshake_for_attach
+from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
 from disttrain.driver.sharded.model import own_row
-from disttrain.integrations.fixed_sites import FixedWorker, PlainFSDP, ShardedStarter, check_sharded, part_of
+from disttrain.integrations.fixed_sites import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.integrations.request import Request
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -80,15 +82,11 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
     site = ShardGroup(groups.site)
     if is_one_worker:
-        account = _begin_plain(module, optimizers, request, SiteWorld(site, StackedWorld(1), everybody.device))
-    else:
-        part = part_of(module, optimizers[-1], request, site, has_peers=groups.peers is not None)
-        assert part is not None
-        world = SiteWorld(site, groups.leaders, everybody.device, groups.peers)
-        account = Account(ShardedStarter(world, module, request, part).start(optimizers), config.name)
-    assert isinstance(account.attached, FixedWorker)
-    account.attached.begin_inside(TorchWorld(groups.site, WAIT_FOR_THE_LEADER), averages_buffers=config.buffers == "average")
-    return account
+        return _begin_plain(module, optimizers, request, SiteWorld(site, StackedWorld(1), everybody.device))
+    part = part_of(module, optimizers[-1], request, site, has_peers=groups.peers is not None)
+    assert part is not None
+    world = SiteWorld(site, groups.leaders, everybody.device, groups.peers)
+    return Account(ShardedStarter(world, module, request, part).start(optimizers), config.name)
 
 
 def meshes_of_all(everybody: TorchWorld, module: nn.Module, seed: int) -> list[tuple[int, ...]]:
@@ -115,12 +113,14 @@ def mesh_of(module: nn.Module) -> Any:
 def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: SiteWorld) -> Account:
     """Starts a run with one worker, in which FSDP makes all exchanges."""
     *wrappers, optimizer = optimizers
-    strategy = DDPConfig().build()
+    strategy = DDPConfig(buffers=request.strategy.buffers).build()
     size = world.site.size
     strategy.context.may_average_gradients = False
     with users_mistakes():
-        attached = PlainFSDP.alone(module, strategy, world)
+        weights = PlainFSDP.alone(module, strategy, world)
     check_sharded(module, optimizer, request)
+    weights.merge_buffers(may_average=False)
+    attached = Attachment(weights, GradientRoute())
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     if _spans_hosts(world.site):
         _count_bytes(module, world.traffic)

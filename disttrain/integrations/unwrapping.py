@@ -12,7 +12,7 @@ from disttrain.core.admission import admit
 from disttrain.core.dtensors import sharded_parts
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
-from disttrain.driver.attachment import followed
+from disttrain.driver.stepping import followed
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
 from disttrain.optim.several import SeveralOptimizers, members_of
@@ -50,7 +50,7 @@ def unwrap(model: nn.Module, optimizer: Any, request: Request) -> Unwrapped:
     type_names = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
     if not has_fsdp2 and not SHARDS.isdisjoint(type_names):
         raise UserError(SHARDED)
-    admit(module, getattr(model, "parameters_to_ignore", ()))
+    admit(module, getattr(model, "parameters_to_ignore", ()), keeps_its_memory=not has_fsdp2)
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     _refuse_a_second_strategy(module, optimizer)

@@ -12,7 +12,7 @@ from torch import Tensor
 from disttrain.compression import EF14
 from disttrain.core.parameters import lay_out
 from disttrain.core.tensors import first_difference
-from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.legacy import old_strategies
 from disttrain.legacy.old_strategies import (
     CoCoDSGDConfig as CoCoDSGDConfig,
@@ -117,7 +117,7 @@ def compress_gradients(
     named = [(name, parameter) for name, parameter in ddp.module.named_parameters() if id(parameter) in reduced]
     world = TorchWorld(ddp.process_group)
     strategy.begin(named[0][1].new_empty(1, 0), lay_out(named), world, seed)
-    ddp.register_comm_hook(None, GradientHook(strategy, dict(named), world).reduce)
+    ddp.register_comm_hook(None, DDPRoute(strategy, dict(named), ddp).reduce)
     return GradientCompression(strategy)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from disttrain.core.forwarding import IN_THE_CONTEXT, OF_ROUNDS, RENAMED_IN_THE_CONTEXT
+from disttrain.core.forwarding import IN_THE_CONTEXT, OF_ROUNDS, OF_THE_WEIGHTS, RENAMED_IN_THE_CONTEXT
 from disttrain.core.log import logger
 from disttrain.legacy import api_elastic, deprecated
 from disttrain.recording.weights import stored_weights
@@ -63,6 +63,14 @@ def pass_step(self: Any) -> None:
 @_of("Attachment", "call trains() and summary() of what attach() has returned", is_property=True)
 def pace(self: Any) -> Any:
     return self.balancer
+
+
+def _of_the_weights(name: str) -> None:
+    _of("Attachment", f"read weights.{name}", name, is_property=True)(lambda self: getattr(self.weights, name))
+
+
+for _name in OF_THE_WEIGHTS:
+    _of_the_weights(_name)
 
 
 @_of("World", "give exchange_update() a message with the update in its header, for this call guards nothing any more")

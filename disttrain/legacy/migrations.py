@@ -218,6 +218,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 13): (14, _checkpoint_with_the_papers_fedamd),
     # Its groups also join no stacks, and its shard owners' pieces are cut when they are read.
     (CHECKPOINT, 14): (15, _checkpoint_with_guesses),
+    (CHECKPOINT, 15): (16, _unchanged),  # as in attach's state 8
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated like those of any config, in settings.py
     (CONFIG, 2): (3, _config_of_0_2),
     (CONFIG, 3): (4, _config_of_0_3),
@@ -229,6 +230,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 9): (10, with_the_papers_co2),  # it also lacks settings whose defaults do what it did
     (CONFIG, 10): (11, with_the_papers_fedamd),
     (CONFIG, 11): (12, _unchanged),  # it lacks checkpoint.best_is, optimizer_kind, moving, and an imported class's adamw_lr
+    (CONFIG, 12): (13, _unchanged),  # its version follows that of the checkpoint
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late
@@ -236,6 +238,8 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 5): (6, _unchanged),  # without a lineage, nothing says that it is ahead of a run
     (ATTACH_STATE, 6): (7, _unchanged),  # it has no arrangement, like a checkpoint of format 12
     (ATTACH_STATE, 7): (8, _kind_by_keys),  # the processes of a sharded host convert theirs together, by relayed_states.py
+    # Under any strategy, it has a copy of 16-bit weights beside float32 ones. Weights that stay in place do not read that.
+    (ATTACH_STATE, 8): (9, _unchanged),
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (FEDERATED_STATE, 2): (3, _unchanged),  # it lacks the sites' sizes, which its weighting does not need
     (FEDERATED_STATE, 3): (4, _unchanged),  # without the sites' reports on their data, an owner compares with their first sizes

@@ -55,6 +55,7 @@ class Compressed(HasBlocks, HasStatesByParameter, InGroups):
     run in the training loop's thread, when no such job is left. So no lock is needed.
     """
 
+    only_averages_gradients = True
     temporary_copies = 4.0
 
     def __init__(self, config: "CompressedConfig") -> None:
@@ -168,7 +169,7 @@ class Compressed(HasBlocks, HasStatesByParameter, InGroups):
         assert self.gradients is not None
         with self.gradients.on_its_stream():
             self._finite = bool(finite)
-        if self.owners is None:
+        if self.owners is None and self.world.site.size > 1:
             # A sharded worker's processes must all commit, or none. A GroupedMean has compared their flags already.
             self._finite = not self._in_any_process(not self._finite)
         if self._finite:

@@ -34,6 +34,7 @@ class DDP(Strategy):
     replicated = True
     lockstep = True
     averages_gradients = True
+    only_averages_gradients = True
 
 
 WIDENED_ENTRIES = 2**20
@@ -48,6 +49,7 @@ class DDPCast(InGroups):
     reduce run as jobs on the gradient lane.
     """
 
+    only_averages_gradients = True
     temporary_copies = 3.0
 
     def arrange(self, group_size: int) -> None:

@@ -12,11 +12,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
-import torch
 from torch import Tensor
 
 from disttrain.compression.compact_error import COMPACT_ERROR
-from disttrain.compression.feedback_states import is_expendable
 from disttrain.core.log import logger
 from disttrain.core.parameters import Layout, Unit
 from disttrain.core.tensors import copy_each_
@@ -233,21 +231,14 @@ def idle_zeros(strategy: Strategy) -> dict[str, Tensor]:
     return {name: states[name].new_zeros((), device="cpu").expand(states[name].shape) for name in rounds_of(strategy).idle_state}
 
 
-def with_expendables(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Returns the ``saved`` states. One that is cheap to lose (*expendable*) becomes zero if it is missing or does not fit."""
-    fitting = {name: state for name, state in saved.items() if not is_expendable(name) or _fits(live.get(name), state)}
-    anew = {name: torch.zeros_like(state) for name, state in live.items() if is_expendable(name) and name not in fitting}
-    report_lost_errors(anew)
-    return fitting | anew
-
-
-def _fits(live: Tensor | None, saved: Tensor) -> bool:
-    return live is not None and live.shape == saved.shape
-
-
 def report_lost_errors(names: Iterable[str]) -> None:
     if any(COMPACT_ERROR in name for name in names):
         logger.info("note: the workers have changed, so error feedback begins anew. It held a fraction of one step's gradient")
+
+
+def leaves_the_weights_alone(strategy: Strategy) -> bool:
+    """Returns whether a strategy never reads or writes its vector. Its own class must say so, because a subclass might."""
+    return bool(vars(type(strategy)).get("only_averages_gradients", False))
 
 
 class ReducesInPlace(ABC):
@@ -269,7 +260,8 @@ def reduce_in_place(strategy: Strategy, units: Sequence[Unit], gradients: Sequen
 def overwrite(gradients: Sequence[Tensor], means: Sequence[Tensor]) -> None:
     """Copies each mean into its gradient, unless the two are the same tensor."""
     pairs = [(gradient, mean) for gradient, mean in zip(gradients, means, strict=True) if mean is not gradient]
-    copy_each_([gradient for gradient, _ in pairs], [mean.expand_as(gradient) for gradient, mean in pairs])
+    if pairs:
+        copy_each_([gradient for gradient, _ in pairs], [mean.expand_as(gradient) for gradient, mean in pairs])
 
 
 class Shards(NamedTuple):

@@ -156,7 +156,7 @@ class HostedTraining(Training):
         self._explain_lag()
         self._paused = True
         try:
-            saving = self.attached.saving() if what == "checkpoint" else nullcontext()
+            saving = self.attached.weights.saving() if what == "checkpoint" else nullcontext()
             with nullcontext() if was_paused else self.account.clock.during(what), saving, without_steps(self.attached):
                 yield
         finally:

@@ -7,8 +7,8 @@ Anything more than that is a fault of the loop or the model, such as a write tha
 says which of the two it is, and names the parameter.
 
 Every 100 steps, the workers compare a hash of a sample of each parameter. That adds little, since they synchronize every step.
-Equal replicas send nothing else, and are never written to. `driver/stepping.py` makes the calls. A tensor's *length* is its
-Euclidean norm.
+Equal replicas send nothing else, and are never written to. `driver/model_state/whole.py` makes the calls. A tensor's *length*
+is its Euclidean norm.
 """
 
 import math
@@ -71,11 +71,12 @@ class Difference(NamedTuple):
 class Drift:
     """Watches the replicas of a world, of which this process has one. All workers make the same calls.
 
-    The ``parameters`` also lie in one flat vector, whose dtype may be wider than theirs. So the tolerance follows the dtype that
-    most of their entries have. If they come without names, the flat vector is compared as one parameter.
+    The methods get the *weights*: the parameters' own memory, or one flat vector with all of them. The tolerance follows the
+    dtype that most entries of the ``parameters`` have. If they come without names, the flat vector is compared as one parameter.
     """
 
     def __init__(self, world: World, parameters: Iterable[Tensor] | Mapping[str, Tensor] = ()) -> None:
+        self.steps_between = STEPS_BETWEEN
         self._world = world
         self._named = parameters if isinstance(parameters, Mapping) else {}
         entries = Counter[torch.dtype]()
@@ -90,16 +91,13 @@ class Drift:
         """Takes the present trained parameters, after a loop has added some."""
         self._named = parameters
 
-    def is_due(self, steps: int) -> bool:
-        return steps % STEPS_BETWEEN == 0
-
-    def check(self, steps: int, x: Tensor, state: Iterable[Tensor], optimizer: Optimizer | None = None) -> None:
-        """Gives all workers the parameters ``x [1, d]`` and the ``state`` of worker 0, if the parameters have drifted.
+    def check(self, steps: int, weights: Sequence[Tensor], state: Iterable[Tensor], optimizer: Optimizer | None = None) -> None:
+        """Gives all workers the ``weights`` and the ``state`` of worker 0, if the parameters have drifted.
 
         An ``optimizer`` may let one worker of each host update a matrix, as its *owner*. Only owners have that matrix's state, so
         they get it from its owner in worker 0's host.
         """
-        named = self._named or {"weights": x}
+        named = self._named or {"weights": weights[0]}
         samples = samples_of(named)
         hashes = self._world.gather(torch.tensor([[checksum(torch.cat(samples))]], device="cpu"))
         if (hashes == hashes[:, :1]).all():
@@ -116,15 +114,15 @@ class Drift:
             self._warn(ROUNDING, when=when, name=difference.farthest, distance=difference.of_all, remedy=remedy)
         else:
             return
-        self._make_equal([x, *state])
+        self._make_equal([*weights, *state])
         for member in _with_owners(optimizer):
             member.make_owners_equal(self._make_equal)
 
-    def finish(self, x: Tensor, optimizer: Optimizer | None = None) -> None:
+    def finish(self, weights: Sequence[Tensor], optimizer: Optimizer | None = None) -> None:
         """Gives every worker the result of worker 0, if it differs in any bit."""
-        named = self._named or {"weights": x}
+        named = self._named or {"weights": weights[0]}
         samples = samples_of(named)  # before the parameters are overwritten
-        if self._make_equal([x]):
+        if self._make_equal(list(weights)):
             self.warn_of_a_fault("at the end", named, samples, optimizer)
 
     def warn_of_a_fault(

@@ -18,7 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from disttrain.core.parameters import Layout
-from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.strategies import strategies
 from disttrain.strategies.every_step import DDP, GradientConfig
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -61,10 +61,10 @@ class TorchHookConfig(GradientConfig):
     rank: int = Field(4, ge=1)
 
 
-def start(hook: GradientHook, bucket: Any) -> torch.futures.Future[Tensor]:
+def start(hook: DDPRoute, bucket: Any) -> torch.futures.Future[Tensor]:
     strategy = hook._strategy
     return strategy.start(bucket) if isinstance(strategy, TorchHook) else ours(hook, bucket)
 
 
-ours = GradientHook._start
-GradientHook._start = start  # type: ignore[method-assign]
+ours = DDPRoute._start
+DDPRoute._start = start  # type: ignore[method-assign]

@@ -148,7 +148,7 @@ def test_a_complex_vector_of_an_earlier_release_is_converted():
     module = Spectral(True)
     padded = [torch.cat([each.detach().flatten().cfloat(), torch.zeros(-each.numel() % 8)]) for each in module.parameters()]
     vector = ParameterVector(dict(module.named_parameters()))
-    converted = as_pairs({"anchor": torch.cat(padded)[None], "steps": torch.tensor([[3]])}, vector)
+    converted = as_pairs({"anchor": torch.cat(padded)[None], "steps": torch.tensor([[3]])}, vector.parameters, vector.layout)
     assert torch.equal(converted["anchor"], vector.x)
     assert converted["steps"].tolist() == [[3]]
 

@@ -69,7 +69,7 @@ def swapped_for_a_time(swaps):
 
 
 def saved_sizes():
-    """The bytes of a small layer in a large model, saved in three ways; and whether a state_dict outlives the next step."""
+    """The bytes of a small layer in a large model, saved in three ways; and whether a state_dict follows the next step."""
     module = nn.Sequential(nn.Linear(8, 4096), nn.Linear(4096, 4), nn.LayerNorm(4))
     model, optimizer, exchange = begun("thin_link", module)
     sizes = []
@@ -78,9 +78,9 @@ def saved_sizes():
         sizes.append(file.tell())
     state = module.state_dict()
     train(model, optimizer, range(1))
-    is_a_copy = not torch.equal(state["2.bias"], module[2].bias)
+    follows = torch.equal(state["2.bias"], module[2].bias)
     exchange.finish()
-    return sizes, is_a_copy
+    return sizes, follows
 
 
 BEST = [(name, "loaded") for name in APART] + [("thin_link", how) for how in ("copied", "while exported", "on one worker")]
@@ -115,6 +115,6 @@ def test_loading_other_weights_for_a_time_changes_nothing(results):
 
 
 def test_a_part_of_the_model_is_saved_without_the_rest(results):
-    sizes, is_a_copy = results(saved_sizes)[0]
+    sizes, follows = results(saved_sizes)[0]
     assert max(sizes) < 5000  # the model has 213,000 bytes
-    assert is_a_copy
+    assert follows

@@ -200,11 +200,11 @@ def test_the_momentum_of_a_transposed_matrix_is_pulled_too(of_two):
 def put_back_and_saved():
     module = converted(Quadratic())
     optimizer = exact_sgd(module.parameters())
-    exchange = attached(module, optimizer, "ddp")
-    first = exchange.copy_of_the_weights()
+    exchange = attached(module, optimizer, "local")
+    first = exchange.weights.copy()
     train(exchange.model, optimizer, range(2), loss)
-    exchange.put_back(first)
-    with exchange.saving():
+    exchange.weights.put_back(first, exchange.take)
+    with exchange.weights.saving():
         assert save(module.state_dict()) == save(Quadratic().state_dict())
     return strides_of(exchange.detach())
 

@@ -10,8 +10,8 @@ from hypothesis import given, strategies as st
 from disttrain.core.parameters import lay_out
 from disttrain.driver.balance.allocation import Row
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.driver.base import StepCounts
 from disttrain.driver.status import StatusExchange
+from disttrain.driver.step_counts import StepCounts
 from disttrain.strategies import DDPConfig, Strategy, ThinLinkConfig
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import StepTimer

@@ -112,28 +112,27 @@ def test_a_bound_that_is_reached_in_the_last_step_is_no_load(results):
 def kept_state_dicts(name):
     model, optimizer, exchange = begun(name)
     train(model, optimizer, range(6))
-    with logged() as said:
-        own, weights = model.state_dict(), flat(model)
-        with exchange.exported():
-            views, exported = [each.detach().cpu().numpy() for each in model.state_dict().values()], flat(model)
-        assert torch.equal(flat(model), weights)
-        train(model, optimizer, range(6, 8))
-        assert torch.equal(torch.cat([each.flatten() for each in own.values()]), weights)
+    own, weights = model.state_dict(), flat(model)
+    with exchange.exported():
+        shown, exported = model.state_dict(), flat(model)
+        views = [each.numpy() for each in model.state_dict().values()]
+    assert torch.equal(flat(model), weights)
+    train(model, optimizer, range(6, 8))
+    assert torch.equal(torch.cat([each.flatten() for each in own.values()]), flat(model))
+    assert torch.equal(torch.cat([each.flatten() for each in shown.values()]), exported)
+    if name == "thin_link":  # the exported weights are not the module's own
         assert torch.equal(torch.cat([torch.from_numpy(each).flatten() for each in views]), exported)
-        later = model.state_dict()
-        train(model, optimizer, range(8, 10))
-        write(later)
-        del later
-        result = flat(exchange.finish())
-    return result, said
+    later = model.state_dict()
+    train(model, optimizer, range(8, 10))
+    write(later)
+    del later
+    return flat(exchange.finish())
 
 
 @pytest.mark.parametrize("name", ["thin_link", "ddp"])
-def test_a_kept_state_dict_keeps_its_weights_and_a_write_into_it_reaches_the_model(results, name):
-    for result, said in results(kept_state_dicts, name):
+def test_a_kept_state_dict_follows_training_unless_it_was_exported_and_a_write_into_it_reaches_the_model(results, name):
+    for result in results(kept_state_dicts, name):
         assert torch.equal(result, flat(other_model()))
-        assert sum("call state_dict() again for newer weights" in line for line in said) == 1
-        assert sum("has written into module.0.weight" in line or "has written into 0.weight" in line for line in said) == 1
 
 
 def masked_through_a_kept_state_dict():

@@ -12,7 +12,7 @@ from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
 from disttrain.core.wrapping import wrap
-from disttrain.driver import gradient_jobs
+from disttrain.driver.routes import gradient_jobs
 from disttrain.strategies import EControlConfig
 from disttrain.worlds import StackedWorld
 from tests.compression.small_stacks import small_stacks
@@ -117,16 +117,20 @@ def without_saying_the_last_pass(world, only_on_one_host):
         loop.in_passes(step, 1 if only_on_one_host and (loop.rank < 2 or step < 1) else 4, says_so=False)
 
     expected, single = Loop(world).train(range(4), clips=False), Loop(world, EXACT)
+    single.train([0], clips=False)  # the first exchange also has the proof
     before = single.sent
-    single.train([0], clips=False)
+    single.train([1], clips=False)
     with logged() as lines:
         loop, again = Loop(world, EXACT), Loop(world, EXACT)
         loop.train(range(2), backward, clips=False)
         state, sent = copy.deepcopy(loop.exchange.state_dict()), loop.sent
         torch.testing.assert_close(loop.train(range(2, 4), backward, clips=False), expected, rtol=0, atol=1e-6)
         again.exchange.load_state_dict(state)
-        sent_again = again.sent
+        first = again.sent
         again.train([2], backward, clips=False)
+        assert again.sent - first < 1.5 * (single.sent - before)
+        sent_again = again.sent
+        again.train([3], backward, clips=False)
     shares = [(loop.sent - sent) / 2 / (single.sent - before), (again.sent - sent_again) / (single.sent - before)]
     for each in (single, loop, again):
         each.exchange.finish()

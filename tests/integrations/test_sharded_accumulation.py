@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 import disttrain
 from disttrain.core.dtensors import is_sharded
-from disttrain.driver.sharded.shard_gradients import BackwardGradients
+from disttrain.driver.sharded.shard_gradients import FSDPRoute
 from tests.integrations.fixed_sites import sharded
 from tests.integrations.hosts import quiet, rank
 from tests.integrations.sharded_trainers import let_accelerate_shard_on_cpus
@@ -87,8 +87,8 @@ def passes_and_exchanges(train, folder):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     events = []
     for name, letter in {"_end_backward": "b", "_finish": "e", "_exchange": "s"}.items():
-        original = getattr(BackwardGradients, name)
-        setattr(BackwardGradients, name, lambda *given, call=original, letter=letter: (events.append(letter), call(*given))[1])
+        original = getattr(FSDPRoute, name)
+        setattr(FSDPRoute, name, lambda *given, call=original, letter=letter: (events.append(letter), call(*given))[1])
     train(folder)
     return "".join(events)
 

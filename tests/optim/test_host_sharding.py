@@ -229,6 +229,6 @@ def test_the_setting_is_advised_against_drift_only_on_one_machine(monkeypatch, h
     monkeypatch.setattr(world, "_gather", lambda x: torch.stack([x, x + 1], dim=1))
     monkeypatch.setattr(drift.Drift, "_fault_in", lambda *_: "")
     monkeypatch.setattr(drift, "make_equal", lambda *_, **__: [])
-    drift.Drift(world).check(100, torch.zeros(1, 4), [])
+    drift.Drift(world).check(100, [torch.zeros(1, 4)], [])
     assert "the workers' models differ" in words()
     assert ("optimizer.sharding" in words()) == advises

@@ -30,7 +30,7 @@ def write_the_restored_pieces():
 
     def read_and_write(self, *arguments):
         read(self, *arguments)
-        torch.save({name: each.clone() for name, each in self._attached.pieces().items()}, f"pieces_{os.environ['RANK']}.pt")
+        torch.save({name: each.clone() for name, each in self.weights.pieces().items()}, f"pieces_{os.environ['RANK']}.pt")
 
     CheckpointParts.read = read_and_write
 

@@ -166,7 +166,7 @@ def backward(session):
         p.grad = p.detach() + 0.1
     if session.strategy.gradients_due:
         bucket = Bucket(trained)
-        session.attached._hook.reduce(None, bucket).wait()
+        session.attached.route.reduce(None, bucket).wait()
         for p, gradient in zip(trained, bucket.gradients(), strict=True):
             p.grad.copy_(gradient)
 

@@ -94,7 +94,7 @@ def test_last_bits_are_tolerated_in_every_dtype_and_no_more(monkeypatch, dtype, 
     far = weights * (1 + (4 if dtype.itemsize == 2 else 200) * torch.finfo(dtype).eps)
     for name, other in {"rounded": rounded, "far": far}.items():
         monkeypatch.setattr(drift, "make_equal", lambda *_, name=name, **__: made_equal.append(name))
-        drift.Drift(Twins(other), [weights, torch.ones(3)]).check(100, x, [])
+        drift.Drift(Twins(other), [weights, torch.ones(3)]).check(100, [x], [])
     assert made_equal == ["far"]
 
 

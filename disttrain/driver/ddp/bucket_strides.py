@@ -9,8 +9,8 @@ from torch.nn.parallel import DistributedDataParallel, distributed
 
 from disttrain.core.hashes import checksum
 from disttrain.core.log import logger
-from disttrain.core.parameters import ParameterVector
 from disttrain.core.wrapping import replaced
+from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 
@@ -20,18 +20,18 @@ FORMATS_DIFFER = (
 )
 
 
-def agree_on_strides(vector: ParameterVector, world: World, ddp: DistributedDataParallel | None, are_alike: bool) -> None:
+def agree_on_strides(weights: WholeWeights, world: World, ddp: DistributedDataParallel | None, are_alike: bool) -> None:
     """Prepares the parameters for DDP, and the script's own ``ddp`` if there is one. All workers must call it.
 
     If the workers' models are known to be alike (``are_alike``), nothing is sent.
     """
-    own = _fingerprint(vector)
+    own = _fingerprint(weights)
     fingerprints = {own}
     if not are_alike:
         gathered = world.gather(torch.tensor([[own]], device="cpu"))
         fingerprints = set(gathered.flatten().tolist())
     if len(fingerprints) > 1:
-        vector.make_contiguous()
+        weights.make_contiguous()
         if logs_for_host(world):
             logger.warning(FORMATS_DIFFER)
     # The script may have converted the model after it has built DDP, and DDP does not show whether it has.
@@ -39,9 +39,9 @@ def agree_on_strides(vector: ParameterVector, world: World, ddp: DistributedData
         _build_buckets_anew(ddp)
 
 
-def _fingerprint(vector: ParameterVector) -> int:
+def _fingerprint(weights: WholeWeights) -> int:
     """Returns a hash of the strides that are not contiguous; 0 if there are none."""
-    hashes = [checksum(torch.tensor(p.stride(), device="cpu"), name) for name, p in vector.permuted.items()]
+    hashes = [checksum(torch.tensor(p.stride(), device="cpu"), name) for name, p in weights.permuted.items()]
     return sum(hashes) % 2**60  # fits into int64
 
 

@@ -1,4 +1,4 @@
-"""The DDP communication hook that lets a strategy reduce gradients during backward, and :func:`in_ddp`, which wraps a module.
+"""The route through DDP's communication hook, by which a strategy reduces gradients during backward.
 
 A *lane* is an ordered channel to the other workers, whose *jobs* overlap with backward. ``strategy.gradients`` is the lane of a
 strategy that exchanges gradients itself, for example to compress them. It is None if torch's plain all-reduce will do.
@@ -8,7 +8,8 @@ This file must not have ``from __future__ import annotations``: DDP checks the h
 
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from inspect import signature
 from types import SimpleNamespace
@@ -19,12 +20,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
-from disttrain.driver.model_state.in_vector import ExtraParameters
+from disttrain.driver.model_state.whole import ExtraParameters
+from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
+from disttrain.driver.routes.repeats import CURE_UNDER_DDP, RepeatedExchanges
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.coding_time import timed_event
@@ -44,7 +46,7 @@ class _OpenPass(NamedTuple):
     done: torch.futures.Future[Tensor]
 
 
-class GradientHook:
+class DDPRoute(GradientRoute):
     """Reduces each bucket of gradients that DDP hands over during backward. The buckets have the same order on every worker.
 
     For each bucket, the hook starts torch's all-reduce, or passes the gradients on to the strategy's lane, which works while
@@ -52,8 +54,8 @@ class GradientHook:
     Exposed communication is the time from the last bucket's call, when this worker has nothing left to compute, to the
     arrival of the last mean.
 
-    ``own_factor`` returns the factor in this worker's gradients, such as its loss scale, if other workers may have another one.
-    With ``skips_buckets``, DDP may leave out any unused bucket, also the last. So each bucket is then exchanged by itself.
+    The caller registers :meth:`reduce` with ``ddp``. With its option ``skip_all_reduce_unused_params``, DDP may leave out any
+    unused bucket, also the last. So each bucket is then exchanged by itself. Closing ``undo`` removes the route's own hooks.
 
     Threads, between which there is no lock:
 
@@ -68,39 +70,54 @@ class GradientHook:
     """The backward passes whose gradients were exchanged."""
 
     def __init__(
-        self,
-        strategy: Strategy,
-        parameters: dict[str, nn.Parameter],
-        world: TorchWorld,
-        own_factor: Callable[[torch.device], Tensor | None] = lambda device: None,
-        skips_buckets: bool = False,
+        self, strategy: Strategy, parameters: Mapping[str, Tensor], ddp: DistributedDataParallel, undo: ExitStack | None = None
     ) -> None:
-        self._skips_buckets = skips_buckets
-        self.saved_buckets = SavedBuckets()
+        assert isinstance(strategy.world, TorchWorld)
         self._strategy = strategy
-        self._world = world
-        self._own_factor = own_factor
-        self.lay_out(parameters)
+        self._world = strategy.world
+        self._skips_buckets = getattr(ddp, "skip_all_reduce_unused_params", False)
+        self._saved_buckets = SavedBuckets()
+        self._lay_out(parameters)
+        self._loop: TrainingLoop | None = None
         self._pass: _OpenPass | None = None
-        self._optimizer: Optimizer | None = None
         self._known: list[Tensor] = []  # the parameters that DDP reduces or was told to ignore
         self._others: ExtraParameters | None = None  # the optimizer's other parameters, known after the first pass
         self._last_called: float | None = None  # when the last bucket came; None while backward has buckets to fill
         self._idle_since: torch.cuda.Event | None = None  # the same point on a GPU, whose time the host does not see
         self._exposed = 0.0
+        self._watched = [*parameters.values()][-1]  # as a rule the head's, which every pass uses
+        self._repeats = RepeatedExchanges(CURE_UNDER_DDP)
+        self._repeats.watch(self._watched, undo or ExitStack())
 
-    def lay_out(self, parameters: dict[str, nn.Parameter]) -> None:
-        """Looks up the place of each parameter in the strategy's vector. Call it again when the vector has grown."""
+    def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:
+        """Looks up the place of each parameter in the strategy's layout."""
         self._units = {id(parameters[unit.name]): unit for unit in self._strategy.layout.units}
         self._numbers = {key: number for number, key in enumerate(self._units)}
 
-    def follow(self, optimizer: Optimizer, ignored: Iterable[Tensor]) -> None:
-        """Also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
+    def follow(self, loop: TrainingLoop) -> None:
+        """From now on, also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
 
         DDP knows only the parameters that were trained when the module was wrapped. Any others would drift apart on the workers.
         """
-        self._optimizer = optimizer
-        self._known += ignored
+        self._loop = loop
+        self._known += loop.weights.ignored
+        self.follow_new_parameters()
+
+    def follow_new_parameters(self) -> None:
+        if self._loop is not None:
+            self._lay_out(self._loop.weights.parameters)
+
+    def state(self) -> dict[str, Any]:
+        return {"buckets": self._saved_buckets.numbers} if self._saved_buckets.numbers else {}
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        self._saved_buckets.numbers = saved.get("buckets", [])
+
+    def _own_factor(self) -> Tensor | None:
+        """Returns the factor in this worker's gradients, such as its loss scale, if other workers may have another one."""
+        if self._loop is None or not self._loop.scaling.has_own_factor:
+            return None
+        return self._loop.scaling.factor(self._world.device)
 
     def __reduce__(self) -> Any:
         """Lets a DDP module be copied and pickled: torch gives the copy no hook, and only wants to remember one."""
@@ -116,16 +133,18 @@ class GradientHook:
         self.called = True
         if bucket.is_last():
             self.exchanges += 1
+            if self._strategy.gradients is not None:  # torch's own all-reduce loses nothing
+                self._repeats.after_exchange(self._watched)
         self._start_timing(bucket.is_last())
-        factor = self._own_factor(self._world.device)
+        factor = self._own_factor()
         if factor is not None:
             bucket.buffer().div_(factor)
         self._weigh(bucket.buffer())
         future = self._start(bucket).then(partial(self._on_arrival, factor))
-        if self._optimizer is not None and self._others is None:  # the first pass shows which parameters DDP knows
+        if self._loop is not None and self._others is None:  # the first pass shows which parameters DDP knows
             self._known += bucket.parameters()
             if bucket.is_last():
-                self._others = ExtraParameters(self._optimizer, self._known)
+                self._others = ExtraParameters(self._loop.optimizer, self._known)
         if bucket.is_last():
             self._after_last_bucket()
         return future
@@ -207,9 +226,9 @@ class GradientHook:
             return world.start_mean_(buffer)
         numbers = [self._numbers.get(id(parameter), -1) for parameter in bucket.parameters()]  # -1: not in the vector
         if earlier_passes > 0:
-            self.saved_buckets.note(numbers, bucket.is_last())
+            self._saved_buckets.note(numbers, bucket.is_last())
             return world.start_mean_(buffer)
-        saved_buckets = self.saved_buckets.divide(numbers, places_in(bucket))
+        saved_buckets = self._saved_buckets.divide(numbers, places_in(bucket))
         if saved_buckets is None:
             return world.start_mean_(buffer)
         for gradients in saved_buckets:  # this is the first pass of a resumed run
@@ -245,7 +264,7 @@ class GradientHook:
             self._end_the_pass()
             return
         gradients = [torch.zeros_like(p) if gradient is None else gradient.to_dense() for p, gradient in chosen]
-        factor = self._own_factor(self._world.device)
+        factor = self._own_factor()
         rows = [as_reals(gradient.resolve_conj()).reshape(-1) for gradient in gradients]
         flat = torch.cat(rows)
         places = flat.split([len(row) for row in rows])

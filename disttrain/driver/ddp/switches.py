@@ -4,7 +4,9 @@ A loop may set ``require_backward_grad_sync`` itself, as nanoGPT does. It can tu
 which the strategy exchanges no gradients. The other flag, ``require_forward_param_sync``, lets DDP broadcast the buffers.
 """
 
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -15,8 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.ddp.hook import GradientHook
+from disttrain.driver.ddp.hook import DDPRoute
+from disttrain.driver.ddp.join import CatchUpHook
 from disttrain.driver.model_state.buffer_broadcast import BufferBroadcast, BufferWatch
+from disttrain.driver.model_state.whole import WholeWeights, has_sparse_gradients
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of, syncs_in_backward
 from disttrain.worlds.same_start import logs_for_host
@@ -32,43 +36,106 @@ NOT_EXCHANGED = (
 )
 
 
-class DDPSwitches:
-    """Controls ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients, and ``watch`` has the buffers to broadcast.
+class Wrapper:
+    """The ``model`` that the loop calls. The base class stands for a module that is in no DDP.
+
+    Attributes:
+        buffers: watches the buffers that training may change.
+    """
+
+    carries_gradients = False
+    """Whether DDP hands gradients to the strategy, in some steps at least."""
+
+    def __init__(self, model: nn.Module, buffers: BufferWatch | None = None) -> None:
+        self.model = model
+        self.buffers = buffers or BufferWatch.of(model, ())
+
+    @property
+    def is_in_join(self) -> bool:
+        """Whether DDP's ``join()`` is in use, or has been. Workers then count different steps."""
+        return False
+
+    @property
+    def shares_buffers(self) -> bool:
+        """Whether all workers get worker 0's buffers before the next step."""
+        return False
+
+    def accumulating(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def catch_up_in_join(self, catch_up: Callable[[], None]) -> None:
+        """Lets a worker that ends early in DDP's ``join()`` call ``catch_up``."""
+
+    def update_sync(self) -> None:
+        """Prepares the next backward pass."""
+
+    def check_the_exchange(self) -> None:
+        """Raises a UserError unless DDP has done with a step's gradients what the strategy wants."""
+
+
+class DDPWrapper(Wrapper):
+    """Controls ``ddp`` until ``weights.undo`` is closed. ``hook`` exchanges its gradients; without one, DDP sends nothing.
 
     It runs in the loop's thread: in a forward pre-hook of ``ddp``, in place of DDP's broadcast of buffers, and in the optimizer's
     step.
 
-    Attributes:
-        may_repeat_passes: whether one worker may repeat a forward pass without the others, as our loops do if memory runs out.
-            Buffers are then broadcast only after an exchange of gradients, and not after every forward pass that had gradient
-            sync on. `driver/base.py` sets it for a DDP that we have built.
+    Args:
+        is_ours: whether we have built ``ddp``. Our loops may repeat a forward pass on one worker, if memory runs out. Buffers are
+            then broadcast only after an exchange of gradients, and not after every forward pass that had gradient sync on.
     """
 
-    may_repeat_passes = False
-
     def __init__(
-        self, ddp: DistributedDataParallel, strategy: Strategy, hook: GradientHook | None, watch: BufferWatch, undo: ExitStack
+        self, ddp: DistributedDataParallel, weights: WholeWeights, hook: DDPRoute | None = None, is_ours: bool = False
     ) -> None:
+        has_buffers = is_ours or bool(ddp.broadcast_buffers)
+        super().__init__(ddp, BufferWatch.of(ddp.module, ddp.parameters_to_ignore) if has_buffers else BufferWatch(lambda: {}))
+        self.carries_gradients = hook is not None
         self._ddp = ddp
-        self._strategy = strategy
+        self._weights = weights
+        self._strategy = weights.strategy
         self._hook = hook
+        self._may_repeat_passes = is_ours
         self._exchanges = -1  # the hook's count of exchanges at the last broadcast; -1 makes the first pass broadcast
         self._last_pass_synced = False
-        self._broadcast = BufferBroadcast(ddp, strategy.world, watch)
-        ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
+        self._broadcast = BufferBroadcast(ddp, self._strategy.world, self.buffers)
+        if hook is None:
+            ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
+        ddp.broadcast_buffers = hook is not None and bool(self.buffers.buffers())
         vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # DDP.join() calls it too
-        undo.callback(vars(ddp).pop, "_sync_module_buffers", None)
-        undo.callback(setattr, ddp, "broadcast_buffers", False)
-        undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
+        weights.undo.callback(self._silence)
+        weights.undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
+        self.update_sync()
 
-    def update_ddp_sync(self) -> None:
+    def _silence(self) -> None:
+        """Leaves a DDP that can still be called, and sends nothing."""
+        ddp = self._ddp
+        vars(ddp).pop("_sync_module_buffers", None)
+        ddp.broadcast_buffers = False
+        ddp.require_backward_grad_sync = False
+        # torch's reducer aborts the process if it outlives the process group.
+        ddp.reducer = SimpleNamespace(_rebuild_buckets=lambda: False)  # type: ignore[assignment]
+
+    @property
+    def is_in_join(self) -> bool:
+        return bool(self._ddp._join_config.enable)
+
+    @property
+    def shares_buffers(self) -> bool:
+        return self._hook is not None and shares_buffers(self._strategy)
+
+    def accumulating(self) -> AbstractContextManager[None]:
+        return self._ddp.no_sync()
+
+    def catch_up_in_join(self, catch_up: Callable[[], None]) -> None:
+        self._weights.undo.callback(CatchUpHook(self._ddp, catch_up, self._strategy.averages_gradients).remove)
+
+    def update_sync(self) -> None:
         """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
         self._ddp.require_backward_grad_sync = syncs_in_backward(self._strategy)
         if not syncs_in_backward(self._strategy):
             self._ddp.require_forward_param_sync = False
 
     def check_the_exchange(self) -> None:
-        """Raises a UserError unless DDP has done with a step's gradients what the strategy wants."""
         if not syncs_in_backward(self._strategy):
             if self._ddp.require_forward_param_sync:  # torch sets it in a pass whose gradients it reduces
                 raise UserError(CALL_THE_MODULE)
@@ -80,10 +147,13 @@ class DDPSwitches:
         if not syncs_in_backward(self._strategy):
             self._ddp.require_backward_grad_sync = False
         self._ddp.require_forward_param_sync = False
-        if self._hook is not None and shares_buffers(self._strategy) and torch.is_grad_enabled():
+        if self._hook is None or not torch.is_grad_enabled():
+            return
+        self._weights.undo_conversions()
+        if self.shares_buffers:
             has_exchanged_since_broadcast = self._hook.exchanges != self._exchanges
             self._ddp.require_forward_param_sync = self._last_pass_synced or has_exchanged_since_broadcast
-            self._last_pass_synced = self._ddp.require_backward_grad_sync and not self.may_repeat_passes
+            self._last_pass_synced = self._ddp.require_backward_grad_sync and not self._may_repeat_passes
 
     def _broadcast_buffers(self, source: int) -> None:
         assert self._hook is not None
@@ -94,10 +164,6 @@ class DDPSwitches:
 def shares_buffers(strategy: Strategy) -> bool:
     """Returns whether all workers average the next step's gradients together, and so can broadcast buffers before it too."""
     return syncs_in_backward(strategy) and not rounds_of(strategy).gradient_lanes  # with these, each group averages by itself
-
-
-def has_sparse_gradients(module: nn.Module) -> bool:
-    return any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
 
 
 def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, strategy: Strategy) -> None:

@@ -57,14 +57,14 @@ class RunningStatistics:
     """Undoes what a bad batch, or diverged weights, have done to a module's running statistics."""
 
     def __init__(self, module: nn.Module) -> None:
-        self._norms = _norms(module)
+        self.norms = _norms(module)
         self._last = self._copy()
         self._older: deque[list[Tensor]] = deque(maxlen=2)
         self._steps = 0
 
     @property
     def _live(self) -> list[Tensor]:
-        return [buffer for norm in self._norms for buffer in (norm.running_mean, norm.running_var) if buffer is not None]
+        return [buffer for norm in self.norms for buffer in (norm.running_mean, norm.running_var) if buffer is not None]
 
     def _copy(self) -> list[Tensor]:
         return [buffer.clone() for buffer in self._live]

@@ -92,8 +92,7 @@ class LoadWatch:
             self._checksum_before = self._checksum()
         if self.state_dicts.were_written:  # as by torch.distributed.checkpoint, whose users call load_state_dict afterwards
             self.count_as_a_load()
-        self.state_dicts.take_late_writes(warns=False)
-        self.state_dicts.before_a_move()
+        self.state_dicts.forget_writes()
 
     def _checksum(self) -> int:
         self._vector.reclaim()

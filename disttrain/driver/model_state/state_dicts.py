@@ -1,15 +1,11 @@
-"""Supports both uses of ``module.state_dict()``: to write weights in place, and to keep a snapshot of them.
+"""Serves ``module.state_dict()`` while a strategy is attached.
 
-As in torch, the tensors of a state dict share memory with the weights, so a write reaches the model at once. If the script still
-holds them when a step or an exchange is about to change the weights, they get memory of their own, and so keep their values. A
-later write into such a tensor is copied to the model.
-
-Here we depart from torch, whose state dict would follow training. So ``best = model.state_dict()`` stays the model of its step,
-even if the script does not clone it. In this module, a *move* is a change of the weights' values by a step or an exchange, and
-an *entry* is one number of a tensor.
+As in torch, the tensors of a state dict share memory with the weights: they follow training, and a write reaches the model at
+once. For a strategy's vector, this file notices such a write. Only a state dict that is taken inside ``exported()`` keeps its
+values, because under rounds the module has them only there.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 from weakref import ref
@@ -17,19 +13,10 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.log import logger
+from disttrain.core.dtensors import is_sharded
 from disttrain.core.parameters import ParameterVector
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.worlds.world import CPU
-
-KEPT = (
-    "a state_dict() that the script keeps has the weights of the step in which it was taken. Unlike torch's, it does not "
-    "follow training: call state_dict() again for newer weights"
-)
-WRITTEN_LATE = (
-    "the script has written into {name} of a state_dict() from an earlier step, so the model has got those entries, which "
-    "may be computed from that step's weights. Call state_dict() again for the present ones, and clone those that you keep"
-)
 
 
 def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
@@ -44,46 +31,33 @@ def keep_writes(own: Tensor, shown: Tensor, now: Tensor) -> None:
         own[written] = now[written]
 
 
-class _TrackedTensor:
-    """A tensor of a state dict. A weak reference shows whether the script still holds it.
+@contextmanager
+def preserving_state_dicts(module: nn.Module, weights: Iterable[Tensor] = ()) -> Iterator[None]:
+    """Context at whose end the state dicts that were taken in it, and are still held, get memory of their own.
 
-    ``_alias`` shares its memory and version counter, and so shows a write even after the script has dropped the tensor.
+    That concerns all shards, and the whole ``weights``.
     """
+    taken: list[ref[Any]] = []
 
-    def __init__(self, name: str, tensor: Tensor, parameter: Tensor) -> None:
-        self.name = name
-        self.parameter = parameter
-        self._tensor = ref(tensor)
-        self._alias = tensor.detach()
-        self._version = tensor._version
-        self._before: Tensor | None = None  # its values when it got memory of its own
+    def note_views(module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
+        views = (value for value in state_dict.values() if isinstance(value, Tensor) and not isinstance(value, nn.Parameter))
+        taken.extend(map(ref, views))
 
-    @property
-    def is_held(self) -> bool:
-        return self._tensor() is not None
-
-    @property
-    def was_written(self) -> bool:
-        return self._alias._version != self._version
-
-    def separate(self) -> None:
-        """Gives the tensor memory of its own, if the script still holds it."""
-        tensor = self._tensor()
-        if tensor is not None:
-            tensor.data = tensor.clone()
-            self._before = tensor.to(CPU, copy=True)
-            self._alias = tensor.detach()
-            self._version = tensor._version
-
-    def reunite(self) -> None:
-        """Copies the written entries into the parameter, and lets the tensor share the parameter's memory again."""
-        assert self._before is not None
-        values = self.parameter.data.to(CPU, copy=True)
-        keep_writes(values, self._before, self._alias.cpu())
-        self.parameter.data.copy_(values)
-        tensor = self._tensor()
-        if tensor is not None:
-            tensor.data = self.parameter.data
+    hook = module.register_state_dict_post_hook(UncopiedHook(note_views))
+    try:
+        yield
+    finally:
+        hook.remove()
+        held = [tensor for weak in taken if (tensor := weak()) is not None]
+        plain = [weight.detach() for weight in weights] if held else []
+        kinds = {type(weight) for weight in plain}
+        addresses = {weight.data_ptr() for weight in plain}
+        copies: dict[tuple[int, torch.Size], Tensor] = {}  # tied parameters stay tied
+        for tensor in held:
+            if is_sharded(tensor):
+                tensor._local_tensor = tensor._local_tensor.clone()
+            elif type(tensor) in kinds and tensor.layout == torch.strided and tensor.data_ptr() in addresses:
+                tensor.data = copies.setdefault((tensor.data_ptr(), tensor.shape), tensor.clone())
 
 
 class StateDicts:
@@ -95,11 +69,9 @@ class StateDicts:
 
     def __init__(self, module: nn.Module, vector: ParameterVector) -> None:
         self._vector = vector
-        self._live: list[_TrackedTensor] = []  # these share memory with the weights
-        self._separate: list[_TrackedTensor] = []  # these have memory of their own
+        self._versions: list[tuple[ref[Tensor], int]] = []  # of the tensors that were handed out
         self._is_temporary = False
         self._is_for_a_file = False
-        self._logged: set[str] = set()
         self._hook = module.register_state_dict_post_hook(UncopiedHook(self._after_state_dict))
 
     def close(self) -> None:
@@ -108,31 +80,15 @@ class StateDicts:
     @property
     def were_written(self) -> bool:
         """Whether the script has written weights through a state dict that it still holds, since the weights last moved."""
-        return any(tracked.is_held and tracked.was_written for tracked in self._live)
+        return any(tensor._version != version for tensor, version in self._held())
 
-    def before_a_move(self, is_a_step: bool = False) -> None:
-        """Gives the tensors that the script still holds memory of their own, because the weights are about to change."""
-        if not self._live:
-            return
-        held = [tracked for tracked in self._live if tracked.is_held]
-        self._live = []
-        with torch.inference_mode(False):  # or the copies would have no version counter
-            for tracked in held:
-                tracked.separate()
-        self._separate += held
-        if held and is_a_step and KEPT not in self._logged:
-            self._logged.add(KEPT)
-            logger.info(KEPT)
+    def forget_writes(self) -> None:
+        """Runs before a step or an exchange moves the weights."""
+        self._versions = [(ref(tensor), tensor._version) for tensor, _ in self._held()]
 
-    def take_late_writes(self, warns: bool = True) -> None:
-        """Copies to the model what the script has written into tensors with memory of their own."""
-        for tracked in self._separate:
-            if tracked.was_written:
-                tracked.reunite()
-                if warns and WRITTEN_LATE not in self._logged:
-                    self._logged.add(WRITTEN_LATE)
-                    logger.warning(WRITTEN_LATE.format(name=tracked.name))
-        self._separate = [tracked for tracked in self._separate if tracked.is_held and not tracked.was_written]
+    def _held(self) -> list[tuple[Tensor, int]]:
+        tensors = [(weak(), version) for weak, version in self._versions]
+        return [(tensor, version) for tensor, version in tensors if tensor is not None]
 
     @contextmanager
     def of_temporary_weights(self) -> Iterator[None]:
@@ -167,10 +123,10 @@ class StateDicts:
             if address in parameters and value.shape == parameters[address].shape:
                 if address not in tensors:
                     with torch.inference_mode(False):
-                        tensors[address] = self._tensor_for(name, parameters[address])
+                        tensors[address] = self._tensor_for(parameters[address])
                 state_dict[name] = tensors[address]
 
-    def _tensor_for(self, name: str, parameter: Tensor) -> Tensor:
+    def _tensor_for(self, parameter: Tensor) -> Tensor:
         """Returns the tensor that a new state dict gets for ``parameter``. Only outside the two contexts above is it tracked."""
         if self._is_for_a_file:
             return parameter.detach().to(CPU, copy=True, memory_format=torch.contiguous_format)
@@ -179,5 +135,5 @@ class StateDicts:
                 parameter.data = parameter.data.clone()
             return parameter.detach()
         tensor = parameter.data  # it has a version counter of its own, which no optimizer increments
-        self._live.append(_TrackedTensor(name, tensor, parameter))
+        self._versions.append((ref(tensor), tensor._version))
         return tensor

@@ -1,7 +1,7 @@
 """Counts the bytes that a script's optimizer sends in its step, as ZeRO and distributed versions of Muon and Shampoo do."""
 
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch.distributed as dist
@@ -10,6 +10,8 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.collectives import counting
+from disttrain.driver.model_state.in_vector import WeightsInVector
+from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
@@ -20,32 +22,34 @@ COUNTED_OR_SILENT = ("torch.optim.", "disttrain.")
 
 
 class OptimizerTraffic:
-    """Counts the collectives of third-party ``optimizers``. Raises a UserError for one that cannot work under ``strategy``.
+    """Counts the collectives of third-party ``optimizers``. Raises a UserError for one that cannot work with the ``weights``.
 
-    It acts only among several fixed workers, and if the model ``is_whole`` in this process.
+    It acts only among several fixed workers, and if the model is whole in this process.
+
+    Attributes:
+        may_send: whether any of the optimizers may send in its step.
     """
 
-    def __init__(self, optimizers: Collection[Optimizer], strategy: Strategy, is_whole: bool) -> None:
+    def __init__(self, optimizers: Collection[Optimizer], weights: ModelWeights) -> None:
+        strategy = weights.strategy
         self._strategy = strategy
         world = strategy.world
         foreign = [optimizer for optimizer in optimizers if not type(optimizer).__module__.startswith(COUNTED_OR_SILENT)]
-        sends_between_workers = is_whole and world.size > 1 and not world.elastic  # otherwise its bytes stay inside a site
+        sends_between_workers = weights.is_whole and world.size > 1 and not world.elastic  # or its bytes stay inside a site
         self._foreign = foreign if sends_between_workers else []
+        self.may_send = bool(self._foreign)
         self._has_counted = False  # in the present step
         self._has_warned_of_waiting = False
         self._has_warned_of_uncounted = False
         for optimizer in self._foreign:
             _check_distributed_optimizer(optimizer, strategy)
+            _check_bucket_views(optimizer, weights)
         for optimizer in optimizers:
             _check_sharded_matrix_optimizer(optimizer, strategy)
 
-    def counting(self) -> AbstractContextManager[None]:
-        """Returns the context of the optimizer's step."""
-        return self._counting() if self._foreign else nullcontext()
-
     @contextmanager
-    def _counting(self) -> Iterator[None]:
-        """Counts, and warns of collectives that have bypassed the count. The process group's sequence number reveals them."""
+    def counting(self) -> Iterator[None]:
+        """Context of the optimizer's step. It also warns of collectives that bypass the count, by the group's sequence number."""
         world = self._strategy.world
         group = getattr(world, "group", None)
         num_collectives = getattr(group, "_get_sequence_number_for_group", lambda: 0)
@@ -88,3 +92,10 @@ def _check_distributed_optimizer(optimizer: Any, strategy: Strategy) -> None:
     if dist.get_world_size(optimizer.process_group) > rounds_of(strategy).group_size:
         raise UserError("ZeroRedundancyOptimizer needs the same gradients on all workers, and sends the whole model in every "
                         'step: give each worker a plain optimizer, or take the strategy "ddp" or "compressed"')  # fmt: skip
+
+
+def _check_bucket_views(optimizer: Optimizer, weights: ModelWeights) -> None:
+    """Refuses an optimizer that moves the weights into buckets of its own, as it does again whenever a layer is unfrozen."""
+    if getattr(optimizer, "parameters_as_bucket_view", False) and isinstance(weights, WeightsInVector):
+        raise UserError("with parameters_as_bucket_view=True, ZeroRedundancyOptimizer keeps the weights in its own memory, and "
+                        'so does this strategy: remove that option, or take "quantized" without a delay')  # fmt: skip

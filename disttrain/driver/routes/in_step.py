@@ -1,4 +1,4 @@
-"""Averages gradients inside ``optimizer.step()``, in the runs where backward does not. `stepping.py` calls it.
+"""The route that averages gradients inside ``optimizer.step()``, in the runs where backward does not.
 
 These are elastic runs, whose gradients go through a hub; sharded workers whose first process relays for the others; and runs with
 a *delay*, in which a step sends its own gradients, and gets the mean of the previous step's.
@@ -16,6 +16,7 @@ from disttrain.core.complex_pairs import as_reals, complex_if, gradient_as_reals
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.products import lengths
+from disttrain.driver.routes.base import GradientRoute
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.roles import MayDelayGradients, delays_gradients, overwrite
@@ -40,29 +41,30 @@ def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
     return part.length(everything, vector)[0]
 
 
-class StepGradients:
-    """Lets a strategy reduce all gradients at once, not bucket by bucket. ``parameters`` are the trained ones, by their names.
+class StepRoute(GradientRoute):
+    """Lets a strategy reduce all gradients at once, not bucket by bucket. ``parameters`` returns the trained ones, by name.
 
-    :meth:`reduce` is the entry point. The subclasses in `sharded/` override the private methods, to work on FSDP's shards.
+    The subclasses in `../sharded/` override the private methods, to work on FSDP's shards.
     """
 
-    waits_for_the_step = True
-    """Whether only the step exchanges gradients, and backward never does."""
-
-    def __init__(self, strategy: Strategy, parameters: Mapping[str, Tensor]) -> None:
+    def __init__(self, strategy: Strategy, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
         self._strategy = strategy
-        self._parameters = parameters
+        self._trained = parameters
 
     @property
-    def are_means(self) -> bool:
-        """Whether backward has averaged the present gradients already."""
-        return False
+    def _parameters(self) -> Mapping[str, Tensor]:
+        return self._trained()
 
-    def reduce(self, has_gradients: bool) -> Tensor:
-        """Replaces the gradients by the workers' mean. A worker without gradients sends zeros, which count for nothing.
+    @property
+    def ends_in_the_step(self) -> bool:
+        return True
 
-        Returns the norm of the mean. It is bitwise identical however a worker is sharded, so clipping keeps all workers equal.
-        """
+    @property
+    def waits_for_the_step(self) -> bool:
+        return True
+
+    def exchange(self, has_gradients: bool) -> Tensor:
+        """Returns a norm that is bitwise identical however a worker is sharded, so that clipping keeps all workers equal."""
         strategy = self._strategy
         if has_gradients:
             self._refuse_missing()

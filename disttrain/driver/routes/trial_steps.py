@@ -54,7 +54,7 @@ class _WriteMark(NamedTuple):
 class TrialSteps:
     """Hooks into ``module`` until ``undo`` is closed. ``parameters`` returns the trained ones. The loop's thread calls all.
 
-    A step runs ``_apply`` in its first forward pass. The driver then calls :meth:`before_step`, :meth:`check_writes`, the
+    A step runs ``_apply`` in its first forward pass. The route then calls :meth:`before_step`, :meth:`check_writes`, the
     optimizer, and :meth:`after_step`. `sharded/trial_steps.py` overrides the methods that say where the tensors are.
 
     Attributes:
@@ -80,7 +80,7 @@ class TrialSteps:
         take_back = UncopiedHook(lambda *_: self.take_back())  # a forward pass may have had no step
         undo.callback(module.register_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
         undo.callback(module.register_load_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
-        undo.callback(self._restore)
+        undo.callback(self._put_back)
 
     def _watch_passes_of(self, modules: Iterable[nn.Module]) -> None:
         hook = UncopiedHook(uncompiled(self._before_forward))
@@ -133,10 +133,10 @@ class TrialSteps:
     def take_back(self) -> None:
         """Gives the module the common weights again. Raises a UserError if that loses a write."""
         if self._is_applied:
-            self._restore()
+            self._put_back()
             self.check_writes()
 
-    def _restore(self) -> None:
+    def _put_back(self) -> None:
         """Gives the module the common weights again, and does not wait for a GPU."""
         if not self._is_applied:
             return
@@ -151,6 +151,24 @@ class TrialSteps:
             self._written_in_place = [name for name in self._common if _is_written_in_place(self._marks[name], marks[name])]
         else:
             torch._foreach_copy_([weights[name] for name in self._common], list(self._common.values()))
+
+    # --- checkpoints ---------------------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """Moves the trial step into the strategy's state. Here it is there already."""
+
+    def state(self) -> dict[str, Any]:
+        state: dict[str, Any] = {}
+        if self.watches_children:
+            state["trials_in_children"] = True
+        if self.written:
+            state["written_in_passes"] = sorted(self.written)
+        return state
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        if saved.get("trials_in_children"):
+            self.watch_children()
+        self.written = set(saved.get("written_in_passes", ()))
 
     # --- writes --------------------------------------------------------------------------------------------------------------
 
@@ -195,7 +213,7 @@ class TrialSteps:
         """Takes the trial step back, so that the optimizer moves the common weights."""
         self._holds_gradients = True
         if self._is_applied:
-            self._restore()
+            self._put_back()
             return
         self._common = {name: weight.clone() for name, weight in self._weights().items()}
         if all(parameter.grad is None for parameter in self._parameters().values()):

@@ -1,6 +1,6 @@
 """Presents one process's FSDP shards to a strategy as its model, and saves that strategy's state.
 
-`routing.py` uses this among fixed hosts with equally many processes. Each process then averages the gradients of its shards
+`part.py` chooses this among fixed hosts with equally many processes. Each process then averages the gradients of its shards
 with its *peers*, which have the same shards in the other hosts. The strategy never moves weights, so its vector has no memory.
 
 A *piece* is one parameter's part of a state. Under the reducer ``two_phase``, each host averages a slice of every gradient as its
@@ -17,6 +17,7 @@ from disttrain.compression.feedback_states import is_expendable
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.dtensors import shard_of, sharded_parts
 from disttrain.core.parameters import Layout, lay_out
+from disttrain.driver.model_state.weights import vector_without_memory
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.state import SPREAD_SERVER_ERROR, Pieces, piece_name
 from disttrain.strategies.base import Strategy
@@ -34,7 +35,7 @@ class OwnShards(ModelPart):
     Attributes:
         blocks: for each trained parameter's name, the module with which FSDP gathers and reduces it.
         layout: the shards' places in ``x``, sorted by block. FSDP usually reduces them in the reverse of this order.
-        x: the strategy's vector ``[1, d]``. It is a single expanded zero, and only gives shape, dtype and device.
+        x: the strategy's vector ``[1, d]``. It has no memory, and only gives shape, dtype and device.
     """
 
     has_all_rows = False  # a message has only some rows of each matrix
@@ -50,7 +51,7 @@ class OwnShards(ModelPart):
         self.blocks: dict[str, nn.Module] = {name: modules[innermost[trained[name]]] for name in names}
         self.layout = lay_out([(name, shard_of(trained[name])) for name in names])
         self._whole = lay_out(list(trained.items()))
-        self.x = self.model.like.new_zeros(1, 1).expand(1, self.layout.d)
+        self.x = vector_without_memory(self.layout, self.model.like.dtype, self.model.like.device)
 
     def show_to(self, world: SiteWorld) -> None:
         world.part = self

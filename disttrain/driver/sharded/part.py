@@ -20,11 +20,13 @@ from disttrain.core.wrapping import replaced
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.own_shards import OwnShards
-from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.anywhere import world_for
+from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.every_step import GradientConfig
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.needs import SHARDED, refuse_unmet
+from disttrain.strategies.roles import DelegatesGradients, Shards
 from disttrain.worlds.messages import length_of
 from disttrain.worlds.model_part import Deltas, ModelPart
 from disttrain.worlds.shards import Cut
@@ -179,3 +181,24 @@ def part_for(module: nn.Module, config: StrategyConfig, site: ShardGroup, has_pe
     if has_peers and isinstance(config, GradientConfig):
         return OwnShards(module, site)
     return ShardedPart(module, config, site)
+
+
+def begin_on_a_part(
+    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int = 0
+) -> OwnShards | None:
+    """Begins a strategy in this process. Returns the shards whose gradients go straight to its peers; None if none do."""
+    part.show_to(world)
+    strategy.context.parameters_outside_vector = part.model.trained
+    strategy.context.weights_have_16_bits = part.x.element_size() == 2
+    if isinstance(strategy, DelegatesGradients) and world.peers is not None:
+        shards = OwnShards(module, world.site, part.model)
+        strategy.shards = Shards(shards.x, shards.layout, world.with_part(shards))
+    strategy.begin(part.x, part.layout, world_for(strategy, world), seed)
+    return own_shards_of(strategy, part)
+
+
+def own_shards_of(strategy: Strategy, part: ShardedPart | OwnShards) -> OwnShards | None:
+    """Returns the shards on which a strategy that has begun, or its delegate, averages gradients."""
+    delegated = strategy.shards if isinstance(strategy, DelegatesGradients) else None
+    shards = part if delegated is None else delegated.world.part
+    return shards if isinstance(shards, OwnShards) else None

@@ -1,19 +1,19 @@
-"""Averages the gradients of a process's own shards with its peers in the other hosts: during backward, or a step late.
+"""The routes that average the gradients of a process's own shards with its peers in the other hosts: in backward, or late.
 
 FSDP calls a sharded parameter's gradient hooks once it has reduced that gradient inside the host. In a step's last backward pass,
 those gradients go to the strategy at once, and the pass ends when their means are in place. So the loop sees what it sees under
 torch's hybrid sharding. Earlier passes send nothing.
 
 A loop may accumulate gradients without marking its last pass. Then the first pass that FSDP reduces is sent. If another pass
-follows on any host, all hosts exchange again in that step. From then on, they exchange only in ``optimizer.step()``.
+follows on any host, all hosts exchange again in that step. From then on, they exchange only in ``optimizer.step()``. Without
+a driver there is no step, and every pass that FSDP reduces is sent.
 
 A process's *peers* have the same shards as it has, and a *block* is a module that FSDP reduces as one. `routing.py` installs
-these classes. In a step, ``BackwardGradients`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction`` for each
+these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction`` for each
 parameter, and ``_end_backward``. Then the optimizer's hook calls ``_exchange``.
 """
 
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,15 +26,21 @@ from torch.compiler import disable as uncompiled
 from torch.utils._pytree import tree_leaves
 
 from disttrain.core.dtensors import sharded_parts
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
-from disttrain.driver.routes.in_step import OWN_GRADIENT, StepGradients
+from disttrain.driver.routes.in_step import OWN_GRADIENT, StepRoute
+from disttrain.driver.routes.repeats import CURE_UNDER_FSDP, RepeatedExchanges
 from disttrain.driver.sharded.own_shards import OwnShards
+from disttrain.driver.sharded.proof import ReductionProof
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.delayed import Delayed
+from disttrain.strategies.in_groups import InGroups
 from disttrain.worlds.shards import placed_like
+from disttrain.worlds.world import Lane
 
 SEVERAL_PASSES = (
     f"a step's gradients have changed after a backward pass had sent them. From now on, {OWN_GRADIENT}. To send them during the "
@@ -44,24 +50,60 @@ NO_FORWARD = f"the loop calls only parts of the sharded model, so {OWN_GRADIENT}
 REDUCED_AGAIN = (
     "FSDP has reduced {} again after it was sent: let one backward pass follow a step's forward passes, or set delay=1"
 )
-Norm = Callable[[list[Tensor]], Tensor]
 
 
-class ShardGradients(StepGradients):
-    """Hands all gradients to the strategy in the step, as a delay needs it. ``norm`` is that of the whole model's gradients."""
+class ShardsInTheStep(StepRoute):
+    """Hands all gradients to the strategy in the step, as a delay needs it.
 
-    def __init__(self, strategy: Strategy, part: OwnShards, norm: Norm) -> None:
-        super().__init__(strategy, part.model.trained)
+    There is a ``proof`` if the route takes the place of FSDP's own all-reduce.
+    """
+
+    _loop: TrainingLoop | None = None
+
+    def __init__(self, strategy: Strategy, part: OwnShards, proof: ReductionProof | None) -> None:
+        super().__init__(strategy, lambda: part.model.trained)
         self._part = part
-        self._norm = norm
+        self._proof = proof
+
+    def follow(self, loop: TrainingLoop) -> None:
+        self._loop = loop
 
     def _exchange(self, has_gradients: bool) -> Tensor:
-        """Swaps the gradients for the previous step's means, and returns their norm. The base class's ``reduce`` calls it."""
+        """Swaps the gradients for the previous step's means, and returns their norm. The base class's ``exchange`` calls it."""
+        self._prove(has_gradients)
         self._swap(has_gradients)
         return self._norm_of_the_means()
 
     def _norm_of_the_means(self) -> Tensor:
-        return self._norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
+        assert self._loop is not None
+        return self._loop.weights.norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
+
+    def _prove(self, has_gradients: bool) -> None:
+        """Refuses hooks that would see other gradients than under FSDP alone. The first exchange also runs the proof."""
+        if self._proof is None:
+            return
+        self._proof.switch.refuse_hooks()
+        if not self._proof.has_passed:
+            self._proof.run(self._average_plainly_, self._strategy.context.gradient_weights, has_gradients)
+
+    def _average_plainly_(self, gradient: Tensor) -> None:
+        """Overwrites a tensor by its uncompressed mean, which takes the way of the strategy's messages between the hosts."""
+        if isinstance(self._strategy, Delayed):
+            self._strategy.settle()  # its exchange in flight uses the same lane
+        jobs = self._new_jobs(self._lane_between_hosts(), is_whole_pass=False)
+        jobs.add([None], [gradient])
+        jobs.finish().take()
+
+    def _lane_between_hosts(self) -> Lane:
+        sender = self._strategy.inner if isinstance(self._strategy, Delayed) else self._strategy
+        assert isinstance(sender, InGroups)
+        assert sender.owners is not None
+        [lane] = sender.owners.across.values()
+        return lane
+
+    def _new_jobs(self, lane: Lane, passes: int = 1, is_whole_pass: bool = True) -> GradientJobs:
+        """Hosts may differ in their number of ``passes``, so each sends its mean, times its weight."""
+        return GradientJobs(self._strategy, lane, self._weight / passes, is_whole_pass)
 
     def _own_gradient(self, name: str) -> Tensor:
         """Returns the contiguous memory of a parameter's gradient in this process. A missing gradient becomes zero."""
@@ -82,34 +124,17 @@ class _Sending:
     gradients: dict[str, Any] = field(default_factory=dict)
 
 
-class BackwardGradients(ShardGradients):
+class FSDPRoute(ShardsInTheStep):
     """Sends gradients during backward. Its hooks stay until ``undo`` is closed. All processes must make the same passes.
 
     On a GPU, the gradient hooks run in a thread of autograd, while the loop's thread waits. There is no lock.
-
-    Args:
-        passes: returns the step's number of passes during its last one, and 0 during the earlier ones.
-        before_sending: is called when a backward pass begins that may exchange.
-
-    Attributes:
-        waits_for_the_step: whether backward no longer sends, because it once sent too early. It is equal on all hosts.
     """
 
-    waits_for_the_step = False
-
     def __init__(
-        self,
-        module: nn.Module,
-        strategy: Strategy,
-        part: OwnShards,
-        norm: Norm,
-        passes: Callable[[], int],
-        before_sending: Callable[[], None],
-        undo: ExitStack,
+        self, module: nn.Module, strategy: Strategy, part: OwnShards, proof: ReductionProof | None, undo: ExitStack
     ) -> None:
-        super().__init__(strategy, part, norm)
-        self._passes = passes
-        self._before_sending = before_sending
+        super().__init__(strategy, part, proof)
+        self._has_sent_too_early = False  # backward then sends no more; it is equal on all hosts
         # strategy.gradients is the lane of a strategy with its own reduction. It is None if the plain mean will do.
         self._lane = strategy.gradients or strategy.world.lane("gradients", in_step=True)
         self._order = part.layout.units[::-1]  # backward's usual order; it is fixed, because all hosts must send alike
@@ -134,6 +159,22 @@ class BackwardGradients(ShardGradients):
             undo.callback(handle.remove)
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         after_each_gradient(self._parameters.values(), self._after_reduction, undo)
+        self._watched = [*self._parameters.values()][-1]  # as a rule the head's, which every pass uses
+        self._repeats = RepeatedExchanges(CURE_UNDER_FSDP)
+
+    @property
+    def waits_for_the_step(self) -> bool:
+        return self._has_sent_too_early
+
+    def state(self) -> dict[str, Any]:
+        """Says whether sending during backward was given up, so that a resumed run does not try it again."""
+        return {"waits_for_the_step": True} if self._has_sent_too_early else {}
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        self._has_sent_too_early = bool(saved.get("waits_for_the_step"))
+
+    def _lane_between_hosts(self) -> Lane:
+        return super()._lane_between_hosts() if isinstance(self._strategy, InGroups) else self._lane
 
     @property
     def are_means(self) -> bool:
@@ -156,21 +197,27 @@ class BackwardGradients(ShardGradients):
     def _after_forward(self, root: nn.Module, _: Any, output: Any) -> None:
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.register_hook(partial(self._begin_backward, root))  # type: ignore[no-untyped-call]
+                leaf.register_hook(partial(self._at_an_output, root))  # type: ignore[no-untyped-call]
 
-    def _begin_backward(self, root: Any, _: Tensor) -> None:
-        """Decides whether this pass sends. Every output of the model calls it, and only the first call counts."""
+    def _at_an_output(self, root: Any, _: Tensor) -> None:
+        """Runs for every output of the model. Only a pass's first call counts."""
         if self._in_backward:
             return
+        if self._loop is None:  # a driver's step notices a second pass itself
+            self._repeats.before_accumulating(self._watched)
+        self._begin_backward(root)
+
+    def _begin_backward(self, root: Any) -> None:
+        """Decides whether this pass sends."""
         self._in_backward = True
         self._sending = None
         self._reductions.clear()
         if self._was_sent and all(p.grad is None for p in self._parameters.values()):  # the loop has skipped that step
             self._was_sent = False
-        is_last = bool(self._passes()) and root._get_fsdp_state()._state_ctx.is_last_backward  # see set_is_last_backward
-        self._may_send = is_last and not (self.waits_for_the_step or self._was_sent)
-        if self._may_send:
-            self._before_sending()
+        loop = self._loop
+        self._may_send = loop is None or (_is_the_last_pass(loop, root) and not (self._has_sent_too_early or self._was_sent))
+        if self._may_send and loop is not None:
+            loop.weights.before_exchange(loop.counts.steps + 1)  # the step has not been counted yet
         queue = Variable._execution_engine.queue_callback
         # Queued from a callback, it runs after all that the pass itself will queue, such as FSDP's last reduction.
         queue(lambda: queue(self._end_backward))
@@ -180,19 +227,25 @@ class BackwardGradients(ShardGradients):
         """Sends the gradients that are complete now, in an order that is the same on all hosts."""
         name = self._names[id(parameter)]
         self._has_unsent = True
+        if not self._in_backward and self._loop is None:  # the loop has called only parts of the model
+            self._begin_backward(self._roots[0])
         if not self._in_backward and not self._has_warned:
             self._has_warned = True
             logger.warning(NO_FORWARD)
         if not (self._in_backward and self._may_send):
             return
         if self._sending is None:
-            self._sending = self._new_sending(self._passes())
+            self._sending = self._new_sending(self._passes)
         sending = self._sending
         if name in sending.gradients:
             raise UserError(REDUCED_AGAIN.format(name))
         self._reductions[name] += 1
         while self._is_next_complete(sending):
             self._send_the_next(sending)
+
+    @property
+    def _passes(self) -> int:
+        return 1 if self._loop is None else self._loop.passes
 
     def _is_next_complete(self, sending: _Sending) -> bool:
         """Returns whether a gradient is left to send, and FSDP has reduced it once for each forward pass of its block."""
@@ -210,18 +263,30 @@ class BackwardGradients(ShardGradients):
         self._sending = None
         self._in_backward = False
         self._calls.clear()
-        if sending is not None:
-            self._missing_here = super()._missing()
+        if sending is None:
+            return
+        self._missing_here = super()._missing()
+        if self._loop is None:
+            self._finish_without_a_step(sending)
+            return
+        self._finish(sending)
+        if self._passes > 1:  # the mean over the passes was sent, and the loop expects their sum
+            torch._foreach_mul_([gradient.to_local() for gradient in sending.gradients.values()], self._passes)
+
+    def _finish_without_a_step(self, sending: _Sending) -> None:
+        """Ends the exchange in an unedited program, in which no call of ours could show a refusal."""
+        with ending_with_the_message():
             self._finish(sending)
-            passes = self._passes()
-            if passes > 1:  # the mean over the passes was sent, and the loop expects their sum
-                torch._foreach_mul_([gradient.to_local() for gradient in sending.gradients.values()], passes)
+        if self._missing_here:
+            self._drop_zeros()
+        if self._strategy.gradients is not None:
+            self._repeats.after_exchange(self._watched)
+        self._was_sent = False
 
     # --- an exchange -------------------------------------------------------------------------------------------------
 
     def _new_sending(self, passes: int = 1) -> _Sending:
-        """Begins an exchange. Hosts may differ in their number of ``passes``, so each sends its mean, times its weight."""
-        return _Sending(GradientJobs(self._strategy, self._lane, factor=self._weight / passes))
+        return _Sending(self._new_jobs(self._lane, passes))
 
     def _send_the_next(self, sending: _Sending) -> None:
         unit = self._order[len(sending.gradients)]
@@ -231,6 +296,7 @@ class BackwardGradients(ShardGradients):
 
     def _finish(self, sending: _Sending) -> None:
         """Sends the remaining gradients, and waits until all means are in place."""
+        has_gradients = self._has_unsent
         while len(sending.gradients) < len(self._order):
             self._send_the_next(sending)
         sending.jobs.finish().take()
@@ -239,6 +305,7 @@ class BackwardGradients(ShardGradients):
                 self._parameters[name].grad = gradient
         self._was_sent = True
         self._has_unsent = False
+        self._prove(has_gradients)
 
     # --- the step ----------------------------------------------------------------------------------------------------
 
@@ -252,11 +319,16 @@ class BackwardGradients(ShardGradients):
         has_changed = self._was_sent and (self._has_unsent or not has_gradients)
         if not self._was_sent:
             self._finish(self._new_sending())
-        if not self.waits_for_the_step:  # equal on all hosts, so all or none reach this collective
+        if not self._has_sent_too_early:  # equal on all hosts, so all or none reach this collective
             has_changed_anywhere = self._lane.gather(torch.tensor([[has_changed]], device="cpu")).any()
             if has_changed_anywhere:
-                self.waits_for_the_step = True
+                self._has_sent_too_early = True
                 logger.warning(SEVERAL_PASSES)
                 self._finish(self._new_sending())
         self._was_sent = False
         return self._norm_of_the_means()
+
+
+def _is_the_last_pass(loop: TrainingLoop, root: Any) -> bool:
+    is_last_for_fsdp = root._get_fsdp_state()._state_ctx.is_last_backward  # see set_is_last_backward
+    return loop.completes and not loop.accumulates() and is_last_for_fsdp

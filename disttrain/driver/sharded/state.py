@@ -73,7 +73,7 @@ def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[
 class DividedState:
     """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*.
 
-    All processes of the ``site`` must build it, and call :meth:`gather` and :meth:`overwrite`, together.
+    All processes of the ``site`` must build it, and call :meth:`gather` and :meth:`own_part`, together.
 
     The strategy has its states by name: in ``shared`` those that are equal on all workers, and in ``local`` this worker's own.
     ``division.whole`` lists the model's fragments, and ``division.kept[rank]`` a process's part of each.
@@ -158,20 +158,20 @@ class DividedState:
                     wholes[name][:, in_whole] = site.receive(shard_owner)
         return wholes
 
-    def overwrite(self, states: States, wholes: States) -> None:
-        """Gives ``states`` their parts of the leader's ``wholes``."""
+    def own_part(self, states: States, wholes: States) -> dict[str, Tensor]:
+        """Returns this process's values for ``states``, in the host's memory. They are its parts of the leader's ``wholes``."""
         site = self._site
+        own = {name: state.to("cpu", copy=True) for name, state in states.items()}
         small = self.small(states)
-        leaders = site.from_leader(lambda: {name: wholes[name] for name in small})
-        for name, values in leaders.items():
-            small[name].copy_(values)
+        own |= site.from_leader(lambda: {name: wholes[name] for name in small})
         for name, blocks in self._divided(states).items():
             for shard_owner, at_owner, in_whole in self._moves(blocks):
                 values = wholes[name][:, in_whole] if site.is_leader else site.receive(0)
                 if shard_owner == site.rank:
-                    states[name][:, at_owner].copy_(values)
+                    own[name][:, at_owner] = values
                 else:
                     site.send(values, shard_owner)
+        return own
 
     def _moves(self, blocks: Blocks | None) -> list[tuple[int, slice, slice]]:
         """Returns for each piece its shard owner, its columns in that process's state, and its columns in the whole state.

@@ -6,6 +6,7 @@ which say where the tensors are: in FSDP's shards, or whole in the one process t
 """
 
 from contextlib import ExitStack
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -52,10 +53,11 @@ class ShardedTrialSteps(TrialStepsOfShards):
         self._part.model.write(self._part.division.pieces, self._late.trial, shards)
         return shards
 
-    def to_the_strategy(self) -> None:
+    def settle(self) -> None:
         """Moves the trial step into the strategy's state, for a checkpoint."""
         self._part.model.read(self._part.division.pieces, self._late.trial, self._own_steps)
 
-    def from_the_strategy(self) -> None:
-        """Takes the trial step from the strategy's state, after a checkpoint was loaded."""
+    def restore(self, saved: dict[str, Any]) -> None:
+        """Also takes the trial step from the strategy's state."""
+        super().restore(saved)
         self._part.model.write(self._part.division.pieces, self._late.trial, self._own_steps)

@@ -6,16 +6,14 @@ A script may load its best weights after the last step, and the final merge must
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
-from weakref import ref
 
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.dtensors import is_sharded, reshard
+from disttrain.core.dtensors import reshard
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.model_state.loading import SAMPLED, Overwrites, Written, sampled_places
-from disttrain.driver.model_state.state_dicts import keep_writes
+from disttrain.driver.model_state.state_dicts import keep_writes, preserving_state_dicts
 from disttrain.worlds.world import CPU
 
 SAME_START = (
@@ -96,7 +94,7 @@ class ShardWrites:
         show()
         shown = self._copy()
         try:
-            with _preserving_state_dicts(self._module):
+            with preserving_state_dicts(self._module):
                 yield
         finally:
             if not self.was_loaded:
@@ -118,32 +116,8 @@ class ShardWrites:
             shard.copy_(new)
 
 
-@contextmanager
-def _preserving_state_dicts(module: nn.Module) -> Iterator[None]:
-    """Context at whose end the state dicts taken in it get memory of their own, so that the shards can change without them."""
-    taken: list[ref[Any]] = []
-
-    def note_views(module: nn.Module, state_dict: dict[str, Any], *_: Any) -> None:
-        taken.extend(ref(value) for value in state_dict.values() if _is_a_view(value))
-
-    hook = module.register_state_dict_post_hook(UncopiedHook(note_views))
-    try:
-        yield
-    finally:
-        hook.remove()
-        for weak in taken:
-            tensor = weak()
-            if tensor is not None:  # the script still holds it
-                tensor._local_tensor = tensor._local_tensor.clone()
-
-
 def _sample_of(shard: Tensor, places: Tensor) -> Tensor:
     """Returns evenly spaced entries. Most are a view, because a launch for each of thousands of shards would be slow."""
     if shard.numel() < SAMPLED or not shard.is_contiguous():
         return shard.reshape(-1)[places]
     return shard.as_strided((SAMPLED,), (shard.numel() // SAMPLED,))
-
-
-def _is_a_view(value: Any) -> bool:
-    """Returns whether an entry of a state dict is a detached DTensor, which shares the memory of a parameter's shard."""
-    return is_sharded(value) and not isinstance(value, nn.Parameter)

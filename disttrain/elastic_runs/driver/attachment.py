@@ -1,29 +1,31 @@
 """The driver of a worker in an elastic run. It has all that differs from the core's driver for fixed workers."""
 
-from collections.abc import Mapping
 from functools import cached_property
 from typing import Any
 
-import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from disttrain.core.hashes import sha256_of
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.stepping import MOST_NON_FINITE, SPOILED_WEIGHT
+from disttrain.driver.sharded.own_shards import OwnShards
+from disttrain.driver.sharded.part import ShardedPart
+from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.elastic_runs.driver.balancer import ElasticBalancer
 from disttrain.elastic_runs.driver.lineage import Lineage
+from disttrain.elastic_runs.driver.sharded import ElasticSiteWeights
 from disttrain.elastic_runs.driver.status import PiggybackedStatus
 from disttrain.elastic_runs.driver.ticks import Ticks
 from disttrain.elastic_runs.driver.weights import ElasticWeights
 from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.elastic_runs.worlds.gathering_world import sampled_places
+from disttrain.strategies.base import Strategy
+from disttrain.worlds.site_world import SiteWorld
 
 
 class ElasticAttachment(Attachment):
     """Runs a strategy in an elastic world. Rounds may be late there, and a guard may put this worker back on the common model."""
 
-    uses_ddp = False
-    _weights_class = ElasticWeights
+    weights: ElasticWeights | ElasticSiteWeights
+    weights_in_a_vector = ElasticWeights
     ticks: Ticks | None = None
     """Decides when ``after_step`` runs. It is set if the strategy trains on while rounds are late."""
     lineage: Lineage | None = None
@@ -46,10 +48,6 @@ class ElasticAttachment(Attachment):
 
     # --- gradients through the hub -------------------------------------------------------------------------------------------
 
-    @property
-    def _sends_in_the_step(self) -> bool:
-        return True
-
     def _exchange_and_count(self, has_gradients: bool, overflow: Tensor | float) -> bool:
         """Checks this worker's gradients first, and sends none if they are not finite."""
         is_finite = self._count_own_gradients(has_gradients, overflow)
@@ -58,13 +56,14 @@ class ElasticAttachment(Attachment):
 
     def _reduce_gradients(self, has_gradients: bool) -> Tensor:
         self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
-        with self.live():  # each round compares some weights
+        with self.weights.live():  # each round compares some weights
             return super()._reduce_gradients(has_gradients)
 
     def _lend_common_rates(self) -> None:
         rates = self.status.common_rates()
         if rates is not None:
             self._rates.lend(rates)
+            self._lent_rates.callback(self._rates.give_back)
 
     # --- gradients that are not finite ---------------------------------------------------------------------------------------
 
@@ -87,18 +86,9 @@ class ElasticAttachment(Attachment):
         """A guard steps in if the weights are at fault, but only when a round is applied, and rounds may be long."""
         if self.counts.consecutive_skips >= MOST_NON_FINITE + 2 * self.strategy.period + self._stalls:
             return False
-        return self.strategy.context.validity.refusal is not None or self._has_spoiled_weights()
-
-    def _has_spoiled_weights(self) -> bool:
-        return not bool(torch.linalg.vector_norm(self.strategy.x, float("inf")) < SPOILED_WEIGHT)
+        return self.strategy.context.validity.refusal is not None or self.weights.are_spoiled()
 
     # --- the whole model, as the run knows it --------------------------------------------------------------------------------
-
-    def frozen(self) -> Mapping[str, Tensor]:
-        return {name: parameter for name, parameter in self.module.named_parameters() if not parameter.requires_grad}
-
-    def sha256_of_the_vector(self) -> str:
-        return sha256_of({"x": self.strategy.x})
 
     @property
     def anchor(self) -> Tensor | None:
@@ -108,30 +98,16 @@ class ElasticAttachment(Attachment):
     def sample_of_the_anchor(self) -> Tensor | None:
         """Returns some entries of the anchor. The workers of an elastic run compare their checksums, to detect drift."""
         anchor = self.anchor
-        return None if anchor is None else self._entries(anchor, sampled_places(self.whole_layout.d, self.balancer.tick))
-
-    def _entries(self, vector: Tensor, places: slice) -> Tensor:
-        return vector[0, places].clone()
-
-    def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Returns tensors with the shapes that some of the strategy's ``states`` have for the whole model."""
-        return dict(states)
-
-    def gather(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Returns the strategy's ``states`` for the whole model. Only the result in the worker's leader is valid."""
-        return dict(states)
-
-    def overwrite(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
-        """Copies the leader's ``wholes``, which are states for the whole model, into this process's ``states``."""
-        for name, state in states.items():
-            state.copy_(wholes[name])
+        if anchor is None:
+            return None
+        return self.weights.entries(anchor, sampled_places(self.whole_layout.d, self.balancer.tick))
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
-    def settle(self) -> None:
+    def _settle_the_strategy(self) -> None:
         if self.ticks is not None:
             self.ticks.await_rounds_on_time()
-        super().settle()
+        super()._settle_the_strategy()
 
     def own_state(self) -> dict[str, Any]:
         lineage = {} if self.lineage is None else self.lineage.state()
@@ -142,5 +118,10 @@ class ElasticAttachment(Attachment):
             self.lineage.restore(saved)
         super().restore_own(saved)
 
-    def _worker(self) -> list[int]:
-        return [0, 1]  # any site's state may begin a run anew
+
+def attach_to_shards(
+    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int
+) -> ElasticAttachment:
+    """Begins ``strategy`` in one process of a sharded site. All of its processes must call it."""
+    weights = ElasticSiteWeights(module, strategy, part, world, seed)
+    return ElasticAttachment(weights, weights.new_route())

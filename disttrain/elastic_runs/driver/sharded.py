@@ -1,4 +1,4 @@
-"""The driver in one process of a sharded site of an elastic run.
+"""The weights in one process of a sharded site of an elastic run.
 
 The site makes the same exchanges as a site with a whole model, so both kinds can be in one run.
 """
@@ -6,6 +6,7 @@ The site makes the same exchanges as a site with a whole model, so both kinds ca
 import hashlib
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -14,65 +15,62 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import Unit
 from disttrain.driver.model_state.constraints import means_of, written_by_anybody
 from disttrain.driver.model_state.copies import averages_of, merge_common
-from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.routing import RELAY
+from disttrain.driver.model_state.weights import ModelWeights, Take
+from disttrain.driver.sharded.site_weights import SiteWeights
 from disttrain.driver.stepping import SPOILED_WEIGHT
-from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.world import Lane, World
 
-RELAYED_TO_A_HUB = f"note: the run is elastic, so {RELAY}. On a faster link, start it by torchrun on equal hosts"
 
-
-class ElasticShardedSite(ShardedSite, ElasticAttachment):
+class ElasticSiteWeights(SiteWeights):
     """A sharded site whose leader exchanges through a hub. All of its processes must make the same calls."""
 
-    _note_on_the_relay = RELAYED_TO_A_HUB
     _ends_as_a_script = False
     _is_spoiled = False
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
         norm = super().norm(gradients)
         if not math.isfinite(norm):  # all processes are here, so this collective is safe
-            are_small = all((shard.abs() < SPOILED_WEIGHT).all() for shard in self._model.shards)
-            self._is_spoiled = self._site.any(not are_small)
+            are_small = all((shard.abs() < SPOILED_WEIGHT).all() for shard in self.model.shards)
+            self._is_spoiled = self.site.any(not are_small)
         return norm
 
-    def _has_spoiled_weights(self) -> bool:
+    def are_spoiled(self) -> bool:
         return self._is_spoiled
 
     # --- the end -------------------------------------------------------------------------------------------------------------
 
-    def allow_uneven_ends(self, also_exchanges: Callable[[int], bool] = lambda step: False) -> None:
+    def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         self._ends_as_a_script = True
+        return False
 
     def undo_drift(self) -> None:
         """Does nothing, because every round has compared the sites' weights."""
 
     @torch.no_grad()
-    def merge(self) -> None:
+    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
         """Makes the same final exchanges as a script with a whole model. Only such a script detects clamps and masks."""
         lane = rounds_of(self.strategy).merge_lane if self._ends_as_a_script else None
         if lane is None:
-            ElasticAttachment.merge(self)  # super() would end as fixed sites do
+            ModelWeights.merge(self, catch_up, take)  # super() would end as fixed sites do
         else:
-            self._merge_with_what_scripts_have_written(lane)
+            self._merge_with_what_scripts_have_written(lane, partial(ModelWeights.merge, self, catch_up, take))
         if self._ends_as_a_script:
             self.merge_copies(self.world)
 
-    def _merge_with_what_scripts_have_written(self, lane: Lane) -> None:
-        units = self.whole_layout.units
+    def _merge_with_what_scripts_have_written(self, lane: Lane, merge: Callable[[], None]) -> None:
+        units = self._owned_part.division.layout.units
         written = written_by_anybody(lane, units, torch.zeros(len(units), dtype=torch.bool, device="cpu"))
         held = self._joined(written)
-        ElasticAttachment.merge(self)
+        merge()
         for unit, mean in means_of(written, lane, held, self._joined(written)) if written else ():
-            self._model.overwrite(unit.name, mean)
+            self.model.overwrite(unit.name, mean)
 
     def _joined(self, units: list[Unit]) -> Tensor:
         """Returns the whole parameters of ``units``, concatenated: ``[1, entries]``."""
-        whole = self._model.one_by_one(self._model.trained)
-        return torch.cat([self._model.like, *(whole[unit.name].flatten() for unit in units)])[None]
+        whole = self.model.one_by_one(self.model.trained)
+        return torch.cat([self.model.like, *(whole[unit.name].flatten() for unit in units)])[None]
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Makes the exchanges that the sites with whole models make. Inside the site, only buffers can differ."""
@@ -80,7 +78,7 @@ class ElasticShardedSite(ShardedSite, ElasticAttachment):
             make_equal(dict(self.module.named_buffers()), world)
             return
         merge_common({}, world, "optimizers' weights", average)
-        frozen = self._model.one_by_one([name for name, p in self._model.frozen.items() if p.is_floating_point()])
+        frozen = self.model.one_by_one([name for name, p in self.model.frozen.items() if p.is_floating_point()])
         if differing := make_equal(frozen, world, average, what="frozen parameters"):
             logger.warning(f"the sites' frozen parameters differ by now, first {differing[0]}: a sharded site keeps its own")
         if any(each["averages"] for each in world.exchange_metadata({"averages": []})) or averages_of(self.module):
@@ -89,16 +87,18 @@ class ElasticShardedSite(ShardedSite, ElasticAttachment):
     # --- the whole model, as the run knows it --------------------------------------------------------------------------------
 
     def frozen(self) -> Mapping[str, Tensor]:
-        return self._model.one_by_one(self._model.frozen)
+        return self.model.one_by_one(self.model.frozen)
 
     def sha256_of_the_vector(self) -> str:
-        digest, layout, whole = hashlib.sha256(b"x"), self.whole_layout, self._model.one_by_one(self._model.trained)
+        digest = hashlib.sha256(b"x")
+        layout = self._owned_part.division.layout
+        whole = self.model.one_by_one(self.model.trained)
         for unit, end in zip(layout.units, [*(unit.offset for unit in layout.units[1:]), layout.d], strict=True):
             digest.update(whole[unit.name].cpu().reshape(-1).view(torch.uint8).numpy().data)
             digest.update(bytes((end - unit.offset - unit.numel) * self.strategy.x.element_size()))
         return digest.hexdigest()
 
-    def _entries(self, vector: Tensor, places: slice) -> Tensor:
+    def entries(self, vector: Tensor, places: slice) -> Tensor:
         return self._owned_part.entries(vector, places)
 
     def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -107,5 +107,5 @@ class ElasticShardedSite(ShardedSite, ElasticAttachment):
     def gather(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return self._divided_state.gather(states)
 
-    def overwrite(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> None:
-        self._divided_state.overwrite(states, wholes)
+    def own_part(self, states: Mapping[str, Tensor], wholes: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return self._divided_state.own_part(states, wholes)

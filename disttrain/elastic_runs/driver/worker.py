@@ -16,10 +16,10 @@ from safetensors.torch import save
 from torch import Tensor
 
 from disttrain.core.dtensors import gathered
-from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.errors import users_mistakes
 from disttrain.core.frozen_base import sha256_of_values
 from disttrain.core.log import logger
-from disttrain.core.tensors import first_difference, in_dtypes_of
+from disttrain.core.tensors import in_dtypes_of
 from disttrain.driver.model_state.buffers import note_on_private_statistics
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.elastic_runs.driver.member import ElasticMember
@@ -30,6 +30,7 @@ from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.hub.protocol.results import hand_over
 from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.needs import ONLY_MEANS, Capability, Need, refuse_unmet
+from disttrain.strategies.restoring import refuse_other_states, restore_states
 from disttrain.strategies.roles import ToleratesLateRounds, trains_on
 from disttrain.strategies.rounds import InRounds
 from disttrain.worlds.by_value import has_same_frozen_weights
@@ -37,6 +38,8 @@ from disttrain.worlds.packing import pack
 from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.site_group import Value
 from disttrain.worlds.site_world import SiteWorld
+
+OTHER_RUN = "the run has another model or strategy: {name} is {there} there, and {here} here"
 
 
 class Extras(Protocol):
@@ -92,7 +95,7 @@ class ElasticWorker:
         refuse_differences(
             self._world, "model", self._model_metadata(), "Load the same model on every host, and train the same part"
         )
-        origin = self.attached.sha256_of_the_vector() if self.step == 0 else ""
+        origin = self.attached.weights.sha256_of_the_vector() if self.step == 0 else ""
         state_bytes = self._state_bytes()
         start = self.ask(lambda member: member.enter(origin, state_bytes))
         if start == "loads":
@@ -129,9 +132,9 @@ class ElasticWorker:
     def _model_metadata(self) -> dict[str, str]:
         layout, world = self.attached.whole_layout, self._world
         shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in layout.units).encode()).hexdigest()
-        frozen = sha256_of_values(self.attached.frozen())
+        frozen = sha256_of_values(self.attached.weights.frozen())
         first = world.exchange_metadata({"frozen": frozen})[0]["frozen"]
-        frozen = first if has_same_frozen_weights(self.attached.frozen(), world) else frozen
+        frozen = first if has_same_frozen_weights(self.attached.weights.frozen(), world) else frozen
         return {
             "the trained parameters": f"{len(layout.units)} with {layout.numel:,} entries, hash {shapes[:8]}",
             "the frozen weights": f"hash {frozen[:16]}",
@@ -177,7 +180,7 @@ class ElasticWorker:
         if not self.ask(lambda member: not member.log.is_cut_off and member.log.last.members[:1] == (member.log.worker,)):
             return
         names = {unit.name for unit in self.attached.whole_layout.units}
-        self.attached.reshard()
+        self.attached.weights.reshard()
         parameters = self.attached.module.named_parameters()
         tensors = {name: gathered(each.detach()).to("cpu", copy=True).contiguous() for name, each in parameters if name in names}
         if not self.ask(lambda member: hand_over(member.log.run_state, member.log.worker, save(tensors, {"format": "pt"}))):
@@ -204,23 +207,23 @@ class ElasticWorker:
 
     def _state_bytes(self) -> int:
         strategy = self._strategy
-        outline = self.attached.outline(strategy.shared | ({} if strategy.one_result else {"parameters": strategy.x}))
+        outline = self.attached.weights.outline(strategy.shared | ({} if strategy.one_result else {"parameters": strategy.x}))
         moments = 2 * outline["parameters"].nbytes if self._has_the_optimizer else 0
         return sum(each.nbytes for each in outline.values()) + moments
 
     def _settle(self) -> None:
         """Waits until all exchanges in flight have arrived."""
         self.ask(ElasticMember.wait_for_its_rounds)
-        self.attached.reshard()
+        self.attached.weights.reshard()
         self._strategy.settle()
 
     def _packed_state(self) -> bytes:
         """Returns a snapshot of this worker's state; empty in a follower."""
         attached, is_leader = self.attached, self._world.site.is_leader
-        with attached.live():
+        with attached.weights.live():
             self._settle()
             snapshot = {
-                "state": attached.gather(self._states()) | self._buffers(),
+                "state": attached.weights.gather(self._states()) | self._buffers(),
                 "counts": asdict(attached.counts),
                 "tick": attached.balancer.tick,
                 "more": None if self._extras is None else self._extras.capture_extras(),
@@ -235,7 +238,7 @@ class ElasticWorker:
     def _load(self) -> None:
         """Downloads a snapshot in the leader, and restores it in all processes. Restores nothing if this worker is cut off."""
         attached, site = self.attached, self._world.site
-        with attached.live():
+        with attached.weights.live():
             self._settle()
         live, buffers, tick, step = self._states(), self._buffers(), attached.balancer.tick, self.step
         large: dict[str, Any] = {"state": {}}  # stays in the leader
@@ -245,15 +248,14 @@ class ElasticWorker:
             if (snapshot := member.load_snapshot()) is None:
                 return None
             large.update(state=in_dtypes_of(buffers, snapshot.pop("state")), optimizer=snapshot.pop("optimizer", None))
-            if found := first_difference(attached.outline(live) | buffers, large["state"]):
-                raise UserError("the run has another model or strategy: {0} is {2} there, and {1} here".format(*found))
+            refuse_other_states(attached.weights.outline(live) | buffers, large["state"], OTHER_RUN)
             return snapshot | {"buffers": {name: large["state"][name] for name in buffers}, "may_keep": may_keep}
 
         if (received := self.ask(fetch)) is None:
             return
 
         def restore() -> Tensor:
-            attached.overwrite(live, large["state"])
+            restore_states(self._strategy, attached.weights.own_part(live, large["state"]), lambda: live)
             self._strategy.context.optimizer_kind.restore(received)
             for name, buffer in buffers.items():
                 buffer.copy_(received["buffers"][name])

@@ -12,14 +12,14 @@ from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.balance.allocation import Row
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.elastic_runs.driver.attachment import ElasticAttachment
-from disttrain.elastic_runs.driver.sharded import ElasticShardedSite
+from disttrain.elastic_runs.driver.attachment import ElasticAttachment, attach_to_shards
 from disttrain.elastic_runs.sites.repeated_rows import warn_of_repeats
 from disttrain.integrations.beginning import Starter, begin_alone, importance_of
 from disttrain.integrations.fixed_sites import ShardedStarter
 from disttrain.integrations.request import Request
 from disttrain.strategies import LocalConfig, Strategy
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.site_world import SiteWorld
 
 
 class SiteStarter(Starter):
@@ -74,7 +74,9 @@ class SiteStarter(Starter):
 class ShardedSiteStarter(ShardedStarter, SiteStarter):
     """Starts a strategy at a sharded site."""
 
-    driver = ElasticShardedSite
+    def _attach(self, strategy: Strategy, seed: int) -> Attachment:
+        assert isinstance(self.world, SiteWorld)
+        return attach_to_shards(self.model, strategy, self._part, self.world, seed)
 
 
 def begin_follower(module: nn.Module, optimizers: Sequence[Optimizer], request: Request) -> Account:

@@ -393,7 +393,7 @@ class AttachedSite:
         """
         for average in self._averages:
             merge_average(average, world, buffer_policy(self.attached.strategy) == "average", takes_mean)
-        self.attached.merge_copies(world, takes_mean)
+        self.attached.weights.merge_copies(world, takes_mean)
 
     def merge_at_the_end(self, average: nn.Module) -> None:
         """Registers a copy of the model, which the last step merges. Sites are not in the same step at any other time."""
@@ -410,11 +410,11 @@ class AttachedSite:
 
     def _keep_the_result(self) -> None:
         if self._result is None:
-            self._result = self.attached.copy_of_the_weights()
+            self._result = self.attached.weights.copy()
 
     def _undo_step(self, result: Tensor) -> None:
         """Restores the run's ``result`` after a step that the loop has made beyond the run's end."""
-        self.attached.put_back(result)
+        self.attached.weights.put_back(result, self.attached.take)
         self.attached.counts.steps = self._steps
         if not self._has_warned and self.member is not None:
             self._has_warned = True

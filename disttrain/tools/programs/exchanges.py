@@ -103,7 +103,7 @@ class SwitchableDDP(Switchable):
         self._undo.enter_context(replaced(self, "hook", OwnHook(CommHookState(self.module, config), comm_hook)))
 
     def __reduce__(self) -> Any:
-        """Lets the DDP module be copied, as in ``GradientHook``."""
+        """Lets the DDP module be copied, as in ``DDPRoute``."""
         return SimpleNamespace, (), {"reduce": None}
 
 

@@ -4,21 +4,18 @@ The model needs a hybrid mesh. The strategy replaces the all-reduce between its 
 """
 
 from contextlib import ExitStack
-from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from disttrain.core.admission import admit
 from disttrain.core.dtensors import is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.handshake import handshake_for_attach
-from disttrain.driver.sharded.hybrid import ReplicaSwitch
-from disttrain.driver.sharded.own_shards import OwnShards
-from disttrain.driver.sharded.part import part_for
-from disttrain.driver.sharded.shard_gradients import BackwardGradients
+from disttrain.driver.sharded.part import begin_on_a_part, part_for
+from disttrain.driver.sharded.routing import route_for_shards
 from disttrain.integrations.meshes import mesh_of, meshes_of_all, refuse_one_mesh
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
@@ -62,38 +59,13 @@ def hook_into_shards(module: nn.Module, config: StrategyConfig, undo: ExitStack)
     world.once(lambda outer: handshake_for_attach(outer, None, config, steps=None, seed=0))
     with users_mistakes():
         part = part_for(module, config, world.site, has_peers=True)
-        assert isinstance(part, OwnShards)
-        part.show_to(world)
         strategy = config.build()
         strategy.context.find_unused_parameters = True  # FSDP allows them without being told
-        strategy.begin(part.x, part.layout, world)
-    ReplicaSwitch(module, world.device, undo).keep_apart()
-    gradients = _InEveryPass(module, strategy, part, undo)
-    undo.callback(lambda: gradients)  # the parameters' hooks do not keep it alive
+        begin_on_a_part(module, strategy, part, world)
+    route = route_for_shards(module, strategy, part, world, undo)
+    undo.callback(lambda: route)  # the parameters' hooks do not keep it alive
     return strategy
 
 
 def _device_of(module: nn.Module) -> torch.device:
     return exchange_device(next(module.parameters()).device)
-
-
-class _InEveryPass(BackwardGradients):
-    """Exchanges the gradients in every pass in which FSDP reduces them, as its own all-reduce does. No step is involved."""
-
-    def __init__(self, module: nn.Module, strategy: Strategy, part: OwnShards, undo: ExitStack) -> None:
-        super().__init__(module, strategy, part, nn.utils.get_total_norm, lambda: 1, lambda: None, undo)
-
-    def _begin_backward(self, root: Any, gradient: Tensor) -> None:
-        super()._begin_backward(root, gradient)
-        self._may_send = True
-
-    def _after_reduction(self, parameter: Tensor) -> None:
-        self._begin_backward(self._roots[0], parameter)  # the loop may have called only parts of the model
-        super()._after_reduction(parameter)
-
-    @torch.no_grad()
-    def _end_backward(self) -> None:
-        super()._end_backward()
-        if self._was_sent and self._missing_here:
-            self._drop_zeros()
-        self._was_sent = False

@@ -10,6 +10,7 @@ metadata are pickled.
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +24,10 @@ from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash
 from disttrain.core.log import logger
 from disttrain.core.tensors import in_dtypes_of
-from disttrain.driver.sharded.base import ShardedBase
+from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.recording.weights import BASE
-from disttrain.strategies.roles import with_expendables
+from disttrain.strategies.restoring import restore_states
 from disttrain.training.checkpoint.state import (
     OTHER_MODEL,
     OTHER_STRATEGY,
@@ -34,7 +36,6 @@ from disttrain.training.checkpoint.state import (
     ToAdopt,
     TrainingState,
     copy_into,
-    copy_what_fits,
     generator_state,
     parameters_and_buffers,
     restore_generators,
@@ -68,8 +69,10 @@ class CheckpointParts:
     The training loop's thread calls both methods. The background thread of a save begins after the parts are written.
     """
 
-    def __init__(self, attached: ShardedBase, site: ShardGroup) -> None:
+    def __init__(self, attached: Attachment, site: ShardGroup) -> None:
         self._attached, self._module, self._site = attached, attached.module, site
+        assert isinstance(attached.weights, ShardedWeights)
+        self.weights = attached.weights
         self._optimizer = OptimizerState(attached)
         self._obstacle = self._why_no_resuming()
         if self._obstacle:
@@ -98,7 +101,7 @@ class CheckpointParts:
             raise OSError(*each)
 
     def _capture(self) -> Part:
-        self._attached.reshard()
+        self.weights.reshard()
         model, buffers = parameters_and_buffers(self._module)
         # `base` names the frozen, pretrained parameters, of which only a hash is stored.
         base, state_dict = left_out(self._module), self._attached.local_optimizer.state_dict()
@@ -109,7 +112,7 @@ class CheckpointParts:
             "sharded": {
                 number: [key for key in state if is_sharded(state[key])] for number, state in state_dict["state"].items()
             },
-            "strategy": self._attached.pieces(),
+            "strategy": self.weights.pieces(),
             "buffers": buffers,
             "generators": generator_state(self._attached.strategy.x.device),
         }
@@ -119,12 +122,12 @@ class CheckpointParts:
         if self._obstacle:
             raise UserError(self._obstacle)
         parts, rank = [read(path, lazily=True) for path in paths], self._site.rank
-        self._attached.reshard()
+        self.weights.reshard()
         self._read_model(parts)
         self._read_optimizer(parts)
         self._read_strategy(parts, adopts)
         _, buffers = parameters_and_buffers(self._module)
-        copy_into(buffers, in_dtypes_of(buffers, parts[rank % len(parts)]["buffers"]), "buffer", OTHER_MODEL)
+        copy_into(buffers, in_dtypes_of(buffers, parts[rank % len(parts)]["buffers"]), "buffer")
         if is_of_this_worker and rank < len(parts):
             restore_generators(parts[rank]["generators"], self._attached.strategy.x.device)
 
@@ -134,13 +137,14 @@ class CheckpointParts:
             # The errors of two phases are divided among the workers, and begin anew if their number changes.
             if not (adopts and name.startswith(SERVER_ERROR)):
                 saved.setdefault(name, []).append(piece)
-        own = self._attached.own_pieces(saved)
-        if adopts and not self._attached.strategy.replicated:
-            copy_what_fits(self._attached.pieces(with_local=False), own)
+        strategy = self._attached.strategy
+        own = self.weights.own_pieces(saved)
+        if adopts and not strategy.replicated:
+            restore_states(strategy, own, lambda: self.weights.pieces(with_local=False), only_what_fits=True)
             return
-        live = {name: each for name, each in self._attached.pieces().items() if name in own or not name.startswith(SERVER_ERROR)}
-        copy_into(live, with_expendables(live, own), "strategy state", OTHER_STRATEGY)
-        self._attached.take_server_errors(saved)
+        live = {name: each for name, each in self.weights.pieces().items() if name in own or not name.startswith(SERVER_ERROR)}
+        restore_states(strategy, own, lambda: live, OTHER_STRATEGY)
+        self.weights.take_server_errors(saved)
 
     def _read_model(self, parts: Sequence[Part]) -> None:
         live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()
@@ -190,9 +194,7 @@ class CheckpointParts:
 class ShardedState(TrainingState):
     """The state of a sharded worker, in one of its processes. Its snapshots hold the small state, and name the part files."""
 
-    _attached: ShardedBase
-
-    def __init__(self, attached: ShardedBase, kept: KeptObjects, site: ShardGroup) -> None:
+    def __init__(self, attached: Attachment, kept: KeptObjects, site: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
         self._site, self._parts = site, CheckpointParts(attached, site)
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
@@ -208,7 +210,7 @@ class ShardedState(TrainingState):
             "counts": asdict(self._attached.counts),
             "kept": failing_together(self._site, self._kept.capture),  # the objects given to `run.keep()`
             "driver": self._attached.own_state(),
-            "strategy": self._attached.small_state(),
+            "strategy": self._parts.weights.small_state(),
         }
         return Snapshot(shared, own, lambda folder: self._parts.write([folder / name for name in self._names]))
 
@@ -217,10 +219,8 @@ class ShardedState(TrainingState):
         is_own = own["worker"] == self._worker
         self._attached.settle()
         # The small state comes first, for it says which pieces there are.
-        if adopts:
-            copy_what_fits(self._attached.small_state(with_local=strategy.replicated), own["strategy"])
-        else:
-            copy_into(self._attached.small_state(), own["strategy"], "strategy state", OTHER_STRATEGY)
+        small = partial(self._parts.weights.small_state, with_local=strategy.replicated or not adopts)
+        restore_states(strategy, own["strategy"], small, OTHER_STRATEGY, only_what_fits=adopts)
         self._parts.read([manifest.path(name) for name in own["parts"]], is_own, adopts)
         reset = ""
         if adopts:  # the state that has been read stands in for all workers'

@@ -9,7 +9,7 @@ worker's buffers and fresh generators of its own. A frozen base model is left ou
 import copy
 import json
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -28,7 +28,8 @@ from disttrain.driver.attachment import Attachment
 from disttrain.elastic_runs.driver.schedulers import SchedulerCatchUp
 from disttrain.optim import MatrixOptimizer, several
 from disttrain.recording.weights import BASE
-from disttrain.strategies.roles import idle_zeros, with_expendables
+from disttrain.strategies.restoring import restore_states
+from disttrain.strategies.roles import idle_zeros
 from disttrain.strategies.rounds import equal_workers
 from disttrain.training.checkpoint.dealt_out import Key, Part, completed
 from disttrain.training.checkpoint.store import Manifest, Snapshot, members_of
@@ -58,7 +59,11 @@ def restore_generators(state: dict[str, Any], device: torch.device) -> None:
 Tensors = dict[str, Tensor]
 ToAdopt = Callable[[], Sequence[Tensors]]
 """Returns the saved states for ``Strategy.adopt``."""
-OTHER_MODEL, OTHER_STRATEGY = "of another model", "of a strategy with other settings, or of an older version of it"
+OTHER_MODEL = "of another model"
+OTHER_STRATEGY = (
+    "the checkpoint is of a strategy with other settings, or of an older version of it: strategy state {name} is {here} here, "
+    "and {there} in it"
+)
 
 
 class KeptObjects:
@@ -164,28 +169,21 @@ class TrainingState:
         base = verify_base_hash(self._module, replica["model"], replica.get(BASE, ""))
         before_loading(self._module, replica["model"])
         model, buffers = parameters_and_buffers(self._module)
-        copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter", OTHER_MODEL)
+        copy_into({name: p for name, p in model.items() if name not in base}, replica["model"], "parameter")
         if adopted is None:
-            self._restore_strategy(snapshot.shared["strategy"], own["strategy"], driver)
+            saved = self._attached.in_todays_layout(snapshot.shared["strategy"] | own["strategy"], driver)
+            restore_states(strategy, saved, refusal=OTHER_STRATEGY)
         else:
-            copy_what_fits(strategy.shared, snapshot.shared["strategy"])
+            restore_states(strategy, snapshot.shared["strategy"], lambda: strategy.shared, only_what_fits=True)
         self.optimizer_state.restore(replica["optimizer"], own["dealt_out"])
         self._kept.restore(own["kept"], self._attached.optimizer)
         self._attached.counts.restore(replica["counts"])
-        copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer", OTHER_MODEL)
+        copy_into(buffers, in_dtypes_of(buffers, own["buffers"]), "buffer")
         reset = "" if adopted is None else self._attached.adopt(adopted)
         if own["worker"] == self._worker:  # otherwise these are another worker's files
             restore_generators(own["generators"], strategy.x.device)
         self._attached.restore_own(driver)
         return reset
-
-    def _restore_strategy(self, shared: Tensors, own: Tensors, driver: dict[str, Any]) -> None:
-        strategy = self._strategy
-        if (converted := self._attached.in_todays_layout(shared | own, driver)) is not None:
-            shared = {name: converted.pop(name) for name in strategy.shared if name in converted}
-            own = converted
-        copy_into(strategy.shared, shared, "strategy state", OTHER_STRATEGY)  # first, for it says which local states there are
-        copy_into(strategy.local, with_expendables(strategy.local, own), "strategy state", OTHER_STRATEGY)
 
 
 def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
@@ -196,19 +194,12 @@ def parameters_and_buffers(module: nn.Module) -> tuple[Tensors, Tensors]:
 
 
 @torch.no_grad()
-def copy_into(live: Tensors, saved: Tensors, what: str, otherwise: str) -> None:
+def copy_into(live: Tensors, saved: Tensors, what: str) -> None:
+    """Restores the model's parameters or buffers, as ``what`` names them."""
     if found := first_difference(live, saved):
-        raise UserError("the checkpoint is {}: {} {} is {} here, and {} in it".format(otherwise, what, *found))
+        raise UserError("the checkpoint is {}: {} {} is {} here, and {} in it".format(OTHER_MODEL, what, *found))
     for name, tensor in live.items():
         tensor.copy_(saved[name])
-
-
-@torch.no_grad()
-def copy_what_fits(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
-    """Leaves the states that depend on the number of workers as they are, for ``Strategy.adopt``."""
-    for name, tensor in live.items():
-        if name in saved and saved[name].shape == tensor.shape:
-            tensor.copy_(saved[name])
 
 
 class OptimizerState:

@@ -315,7 +315,7 @@ class Run(Session):
         """
         if self.config.is_sharded:
             raise UserError("merge_average() needs a whole copy of the model, and training.sharding=fsdp has none: leave it out")
-        self.attached.merge_average(average)
+        self.attached.weights.merge_average(average)
 
     @contextmanager
     def accumulate(self) -> Iterator[bool]:

@@ -55,7 +55,7 @@ def assemble(
         else:
             if not any(each.is_meta for each in module.parameters() if each.requires_grad):  # admit() names those
                 module.to(world.device)
-            admit(module)
+            admit(module, keeps_its_memory=True)
             optimizer = optimizer or config.optimizer.build(module)
             driver = ElasticAttachment if world.elastic else Attachment
             attached = attach(module, strategy, world, training.seed, scaler, passes=passes, driver=driver)

@@ -17,6 +17,7 @@ from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
 from disttrain.elastic_runs.driver.account import ElasticAccount, elastic_of
 from disttrain.elastic_runs.driver.member import ElasticMember
+from disttrain.strategies.restoring import rearrange
 from disttrain.strategies.roles import rounds_of
 from disttrain.training.builtin_loop.passes import PassSize
 from disttrain.training.checkpoint.finding import Found, find, lacking_text
@@ -185,7 +186,9 @@ class Checkpoints:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
         world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared, found))
         try:
-            self._attached.rearrange(snapshot.own.get("driver", {}), None if world.elastic else snapshot.shared["workers"])
+            rearrange(
+                self._attached.strategy, snapshot.own.get("driver", {}), None if world.elastic else snapshot.shared["workers"]
+            )
             has_states = bool(strategy.local) or not strategy.replicated
             adopts = (bool(found.lost) and has_states) or not keeps_its_own(snapshot, settings, strategy, world.size)
             to_adopt = partial(states_to_adopt, manifest, found, snapshot, strategy) if adopts else None
@@ -217,7 +220,7 @@ class Checkpoints:
             attached.status.own.add(*own["own_loss"])
             attached.status.loss.add(*own["unlogged_loss"])
         elif world.elastic:
-            with attached.live():
+            with attached.weights.live():
                 attached.strategy.join()
 
     # --- what a newcomer to an elastic run gets, together with a snapshot ---------------------------------------------

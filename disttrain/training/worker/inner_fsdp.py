@@ -1,22 +1,23 @@
 """``strategy.inner=fsdp``: FSDP shards a model over the members of a replica group, and each member stays a worker of its own.
 
 A *replica group* is a few workers that train one copy of the model, and ``lane`` is their process group. Begin with
-:func:`attach_sharded`. The step itself is in ``driver/stepping.py``, which calls the methods that are overridden here.
+:func:`attach_sharded`. The step itself is in ``driver/stepping.py``, which calls the methods of :class:`GroupShards`.
 
-Unlike in `routing.py`, no process gets whole parameters: the strategy's flat vector is a copy of a member's own shards.
+Unlike in ``driver/sharded/``, no process gets whole parameters: the strategy's flat vector is a copy of a member's own shards.
 It exchanges them over its own link, with the workers that have the same rank in the other groups. So a payload depends on the
 size of the groups, and nothing that needs whole matrices in a round can work. Frozen parameters stay whole, and may have 4 bits.
 """
 
 import copy
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
+from torch.optim import Optimizer
 
 from disttrain.core.admission import admit
 from disttrain.core.dtensors import gathered, reshard, shard_of
@@ -27,6 +28,8 @@ from disttrain.core.parameters import Layout, check_alike, lay_out
 from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.constraints import write_lifetime_steps
+from disttrain.driver.model_state.weights import ModelWeights
+from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded import building
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
@@ -59,18 +62,19 @@ class _OwnRows(ModelPart):
         return {}
 
 
-class ShardedAttachment(Attachment):
-    """A strategy that is attached to a module of which each member of a group has a shard of every trainable parameter.
+class GroupShards(ModelWeights):
+    """The weights of a module of which each member of a group has a shard of every trainable parameter.
 
     All members must call the module equally often, in training and in evaluation. ``module`` is sharded over ``lane``. ``whole``
-    is an unsharded copy with empty trainable parameters, which :meth:`detach` fills.
+    is an unsharded copy with empty trainable parameters, which :meth:`close` fills.
 
-    ``_writes`` tells a script's changes of the shards from ours, which ``after_a_move()`` reports to it. Its hook stays until
-    :meth:`detach` closes the inherited ExitStack ``_ends``.
+    ``_writes`` tells a script's changes of the shards from ours, which ``after_a_move()`` reports to it.
 
     Attributes:
         x: ``[1, d]``, a copy of this worker's shards, laid out by ``layout``.
     """
+
+    is_whole = False
 
     def __init__(self, module: nn.Module, strategy: LocalUpdates, lane: TorchWorld, whole: nn.Module) -> None:
         super().__init__(module, strategy)
@@ -80,15 +84,22 @@ class ShardedAttachment(Attachment):
         self.x = strategy.x
         self.layout = strategy.layout
         self._views = [view for _, view in self.layout.named(self.x[0])]
-        self._writes = ShardWrites(module, lambda: list(map(shard_of, self._trained)), self._ends)
+        self._writes = ShardWrites(module, lambda: list(map(shard_of, self._trained)), self.undo)
         self._runs_a_script = False
 
-    def allow_uneven_ends(self, also_exchanges: Callable[[int], bool] = lambda step: False) -> None:
-        """Turns on the checks for loaded or overwritten weights. ``Run`` calls this, because its loop is a user's script.
+    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().follow(optimizer, wrappers)
+        self._num_groups = len(optimizer.param_groups)
 
-        Unlike the base method, it does not let workers end after different numbers of steps.
-        """
+    def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
+        """Turns on the checks for loaded or overwritten weights. Workers must still make equally many steps."""
         self._runs_a_script = True
+        return False
+
+    def widen_if_needed(self, step: int) -> bool:
+        if len(self.optimizer.param_groups) != self._num_groups:
+            raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
+        return False
 
     @contextmanager
     def accumulating(self) -> Iterator[None]:
@@ -119,7 +130,7 @@ class ShardedAttachment(Attachment):
             shard_of(parameter).copy_(view)
         self._writes.after_a_move()
 
-    def _holding_others(self, parameters: Tensor) -> AbstractContextManager[None]:
+    def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
         """Context in which the shards hold ``parameters``, which are laid out as ``x``."""
 
         def show() -> None:
@@ -134,45 +145,39 @@ class ShardedAttachment(Attachment):
         """Returns whether the script has replaced weights on any worker of ``world`` since the last step. All must call it."""
         return bool(world.gather(torch.tensor([[self._writes.written]], device="cpu")).any())
 
-    def exported(self) -> AbstractContextManager[None]:
-        """Context in which the module has the weights to evaluate or save: the strategy's, or those that the script loaded.
+    def are_the_result(self, has_all_steps: bool) -> bool:
+        """After the last step, a write in place counts as a load. It may show in only one member's shards, so all are asked."""
+        if self._runs_a_script and has_all_steps:
+            return self._was_written_anywhere(self._group)
+        return self._writes.was_loaded
 
-        After the last step, a write in place counts as a load too. It may show in only one member's shards, so all are asked.
-        """
-        is_loaded = self._writes.was_loaded
-        if self._runs_a_script and self.has_all_steps:
-            is_loaded = self._was_written_anywhere(self._group)
-        return nullcontext() if is_loaded else super().exported()
-
-    def _open_step(self) -> bool:
-        """Runs before the optimizer's step. In a script's first step, it checks that all groups start from the same weights."""
+    def before_step(self, step: int) -> bool:
+        """In a script's first step, this checks that all groups start from the same weights."""
         self._writes.before_step(write_lifetime_steps(self.strategy))
-        if self._runs_a_script and self.counts.steps == 1 and not self._groups_are_alike():
+        if self._runs_a_script and step == 1 and not self._groups_are_alike():
             raise UserError("the groups have different weights before the first step, and strategy.inner=fsdp sends no whole "
                             "models: load the same on all workers, or load them before prepare()")  # fmt: skip
-        return super()._open_step()
+        return super().before_step(step)
 
-    def _close_step(self) -> None:
-        """Runs after the optimizer's step, whose change of the shards must not be taken for a write by the script."""
-        self._writes.after_a_move()
-        super()._close_step()
+    def after_step(self, step: int, advance: Callable[[], None]) -> None:
+        self._writes.after_a_move()  # the optimizer's change of the shards is no write by the script
+        with self.live():
+            advance()
 
-    def end_with(self, result: Callable[[], Tensor]) -> None:
-        """Ends with ``result``, or with weights that the script has loaded after the last step, if all groups have the same."""
+    @contextmanager
+    def keeping_loaded_weights(self) -> Iterator[None]:
+        """Keeps them only if all groups have the same."""
         world = self.world
         was_written = self._runs_a_script and self._was_written_anywhere(world)
-        keeps_written_weights = was_written and self._groups_are_alike()
-        if keeps_written_weights:
-            self._writes.set_aside()  # copies the shards, which take() overwrites
+        if was_written and self._groups_are_alike():
+            self._writes.set_aside()
         elif was_written and logs_for_host(world):
             logger.warning(NOT_ALIKE)
-        self.take(result)
+        yield
         self._writes.take_back()  # restores that copy, if there is one
 
-    def restore_own(self, saved: dict[str, Any]) -> None:
-        """Ends the loading of a checkpoint. Its weights do not count as loaded by the script."""
+    def restore(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
-        super().restore_own(saved)
 
     def _groups_are_alike(self) -> bool:
         """Brings ``x`` up to date, and returns whether all groups have the same weights. All workers must call it."""
@@ -188,9 +193,9 @@ class ShardedAttachment(Attachment):
         own = nn.utils.get_total_norm([shard_of(gradient) for gradient in gradients])
         return (self._group.mean(own.square().view(1, 1)) * self._group.size).sqrt().squeeze()
 
-    def detach(self) -> nn.Module:
-        """Gathers the shards; returns a module like the user's with whole parameters. Every member must call it."""
-        self._ends.close()
+    def close(self) -> ModelWeights:
+        """Gathers the shards into a module like the user's with whole parameters. Every member must call it."""
+        super().close()
         reshard(self.module)
         whole = self._empty_copy
         parameters = dict(self.module.named_parameters())
@@ -200,13 +205,12 @@ class ShardedAttachment(Attachment):
         for name, buffer in whole.named_buffers():
             if buffer is not buffers[name]:
                 buffer.copy_(buffers[name])
-        self.module = whole.train(self.module.training)
-        return self.module
+        return ModelWeights(whole.train(self.module.training), self.strategy)
 
 
 def attach_sharded(
     module: nn.Module, strategy: LocalUpdates, world: TorchWorld, seed: int = 0, rounded: bool = False
-) -> ShardedAttachment:
+) -> Attachment:
     """Shards ``module`` inside this worker's group, and begins ``strategy`` with the shards. See :func:`shard` for ``rounded``.
 
     The module may be on the CPU and too large for the GPU, to which it moves block by block, each sharded at once. The
@@ -225,7 +229,7 @@ def attach_sharded(
     world_of_shards = WorldWrapper(world)
     world_of_shards.part = _OwnRows(lane)
     strategy.begin(x, layout, world_of_shards, seed)
-    return ShardedAttachment(module, strategy, lane, whole)
+    return Attachment(GroupShards(module, strategy, lane, whole), GradientRoute())
 
 
 def _vector_of_shards(module: nn.Module) -> tuple[Tensor, Layout]:

@@ -307,7 +307,7 @@ class Session:
             self.attached.end_with(self.strategy.evaluation)
         else:
             self._merge_once()
-            self.attached.undo_drift()
+            self.attached.weights.undo_drift()
             self.account.settle_buffers(batches)
 
     def _merge_once(self) -> None:
@@ -343,7 +343,7 @@ class Session:
         writes, is_the_best = self._from_leader(self._write_the_last_record)
         if not writes:
             return {}
-        self.attached.reshard()
+        self.attached.weights.reshard()
         if is_the_best:
             export_weights(module, self.folder.best_weights)
         digest = None if self.emulated else sha256_of({name: p.detach() for name, p in module.named_parameters()})

@@ -19,13 +19,14 @@ from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.handshake import compare_optimizers, introduce
-from disttrain.driver.sharded.attachment import ShardedSite
-from disttrain.driver.sharded.base import ShardedBase
+from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.building import shard
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.part import part_for
-from disttrain.elastic_runs.driver.sharded import ElasticShardedSite
+from disttrain.driver.sharded.site_weights import SiteWeights
+from disttrain.driver.sharded.weights import ShardedWeights
+from disttrain.elastic_runs.driver.attachment import attach_to_shards
 from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import DDPConfig, Strategy
@@ -154,18 +155,19 @@ class ShardedProcess(WorkerProcess):
             refuse_differences(world, "weights", {"the first weights": f"hash {digest[:16]}"}, fix)
         return attached
 
-    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> ShardedBase:
+    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> Attachment:
         if not isinstance(config.strategy, DDPConfig):
             part = part_for(module, config.strategy, self._site, has_peers=world.peers is not None)
-            driver = ElasticShardedSite if world.elastic else ShardedSite
-            return driver(module, strategy, part, world, config.training.seed)
-        attached = ShardedBase.alone(module, strategy, world)
+            if world.elastic:
+                return attach_to_shards(module, strategy, part, world, config.training.seed)
+            weights = SiteWeights(module, strategy, part, world, config.training.seed)
+            return Attachment(weights, weights.new_route())
+        attached = Attachment(ShardedWeights.alone(module, strategy, world), GradientRoute())
         if self._spans_hosts:
             count_exchanges(module, self._mesh, world.traffic)
         return attached
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
-        assert isinstance(attached, ShardedBase)
         return ShardedState(attached, kept, self._site)
 
     def seed(self, seed: int) -> int:
@@ -175,7 +177,7 @@ class ShardedProcess(WorkerProcess):
     def exported(self, attached: Attachment) -> Iterator[None]:
         with attached.exported():
             yield
-        attached.reshard()
+        attached.weights.reshard()
 
     def share_stop_requests(self, stopping: Stopping) -> None:
         own = torch.tensor([bool(self._stop_request), bool(stopping.wish)], dtype=torch.int64, device="cpu")

@@ -12,11 +12,12 @@ from disttrain.config import ConfigError, dump, load_config
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import ParameterVector
 from disttrain.driver.accounts import Account
-from disttrain.driver.attachment import StepCounts, attach
+from disttrain.driver.attachment import attach
 from disttrain.driver.balance.allocation import Row
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.speeds import ONE_SIZE, Speed
 from disttrain.driver.status import StatusExchange
+from disttrain.driver.step_counts import StepCounts
 from disttrain.recording.report.page import render
 from disttrain.recording.report.reading import RunRecord
 from disttrain.recording.run_folder import RunFolder

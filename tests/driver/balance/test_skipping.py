@@ -9,7 +9,7 @@ from disttrain.driver.balance.allocation import Allocation, trains_at
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import given_pace
 from disttrain.driver.balance.speeds import FULL, counts_for
-from disttrain.driver.base import StepCounts
+from disttrain.driver.step_counts import StepCounts
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import Effort

@@ -32,7 +32,7 @@ def assert_one_sound_model(sites, caplog):
 @pytest.mark.parametrize("rule", ["econtrol", pytest.param("ef21", marks=slow), pytest.param("ef14", marks=slow)])
 def test_a_newcomer_gets_the_optimizers_state_and_goes_on_bit_for_bit(line, caplog, monkeypatch, rule):
     monkeypatch.setattr(
-        "disttrain.elastic_runs.driver.attachment.ElasticAttachment.sha256_of_the_vector", lambda attached: str(id(attached))
+        "disttrain.elastic_runs.driver.weights.ElasticWeights.sha256_of_the_vector", lambda attached: str(id(attached))
     )
     sites = together(line, compressed(rule), compressed(rule))
     assert "site1" in caplog.text.partition("has loaded the state")[0].rpartition("\n")[2]

@@ -82,7 +82,7 @@ def test_a_checkpoint_adds_at_most_a_byte_for_each_parameter(name, settings, dty
         before = gpu.allocated_bytes
         with gpu.measuring_memory():
             state = attached.state_dict()
-            with attached.exported(), attached.saving():
+            with attached.exported(), attached.weights.saving():
                 weights = attached.module.state_dict()
         assert gpu.peak_bytes - before <= attached.strategy.layout.numel
         assert not any(each.is_cuda for each in (*weights.values(), *state["strategy"].values()))

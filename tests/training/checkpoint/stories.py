@@ -75,7 +75,7 @@ def note_the_result(path):
     write = Session._write_results
 
     def noting(session, module):
-        session.attached.reshard()
+        session.attached.weights.reshard()
         path.write_text(sha256_of({name: each.detach() for name, each in module.named_parameters()}))
         return write(session, module)
 

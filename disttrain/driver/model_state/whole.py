@@ -1,0 +1,275 @@
+"""The weights of a model that one process holds whole. Here they stay in the memory that the script has given them.
+
+That serves the strategies that only average gradients. Loads, writes, views and a kept ``state_dict()`` then mean what they mean
+under torch's DDP. `in_vector.py` has the subclass for all other strategies.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
+from functools import reduce
+from operator import is_
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from disttrain.core.admission import admit_more
+from disttrain.core.complex_pairs import as_reals
+from disttrain.core.errors import UserError
+from disttrain.core.forwarding import legacy
+from disttrain.core.log import logger
+from disttrain.core.memory_formats import is_permuted
+from disttrain.core.parameters import CONVERTED_LATE, Layout, alignment_of, check_alike, lay_out, move
+from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.fused_strides import match_strides
+from disttrain.driver.model_state.rounding import in_16_bits
+from disttrain.driver.model_state.state_dicts import preserving_state_dicts
+from disttrain.driver.model_state.weights import ModelWeights, vector_without_memory
+from disttrain.optim.several import members_of
+from disttrain.strategies.base import Strategy, buffer_policy
+from disttrain.strategies.roles import delays_gradients
+from disttrain.worlds.drift import Drift, replicated_state
+from disttrain.worlds.same_start import logs_for_host, make_equal
+from disttrain.worlds.world import World
+
+
+def named_parameters(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    """Returns the module's parameters, and then those that only the optimizer holds, named by their places in it."""
+    named = dict(module.named_parameters())
+    inside = {id(parameter) for parameter in named.values()}
+    for number, group in enumerate(optimizer.param_groups):
+        named |= {f"optimizer.{number}.{place}": p for place, p in enumerate(group["params"]) if id(p) not in inside}
+    return named
+
+
+def is_trained(parameter: Tensor) -> bool:
+    """Returns whether an optimizer would move a parameter. A script may hand it gradients that backward has not computed."""
+    return parameter.requires_grad or parameter.grad is not None
+
+
+class ExtraParameters:
+    """Finds the parameters of an optimizer that are not among the ``known`` ones. The check is cheap enough for every step."""
+
+    def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
+        self._optimizer = optimizer
+        self._known = {id(parameter): parameter for parameter in known}
+        self._held: list[nn.Parameter] = []
+        self._others: list[nn.Parameter] = []
+
+    def trained(self) -> list[nn.Parameter]:
+        held = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+        if len(held) != len(self._held) or not all(map(is_, held, self._held)):  # a new head may take the old one's place
+            self._held = held
+            self._others = [parameter for parameter in held if id(parameter) not in self._known]
+        return [parameter for parameter in self._others if is_trained(parameter)]
+
+
+def add_groups(optimizer: Optimizer, groups: list[list[str]], named: dict[str, nn.Parameter]) -> None:
+    """Adds the parameter groups of a saved optimizer that ``optimizer`` lacks. ``groups`` lists their parameters by name."""
+    has_names = "param_names" in optimizer.param_groups[0]
+    for names in groups[len(optimizer.param_groups) :]:
+        optimizer.add_param_group({"params": [(name, named[name]) if has_names else named[name] for name in names]})
+
+
+def has_sparse_gradients(module: nn.Module) -> bool:
+    return any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
+
+
+class WholeWeights(ModelWeights):
+    """Begins ``strategy`` on the trained parameters of ``module``, and takes in those that the loop trains later.
+
+    ``ddp`` is the script's own wrapper around the module, if there is one. All workers must build it together.
+
+    Attributes:
+        permuted: the parameters in a format such as ``channels_last``, by name.
+    """
+
+    _has_warned_of_strides = False
+
+    def __init__(
+        self, module: nn.Module, strategy: Strategy, world: World, seed: int = 0, ddp: DistributedDataParallel | None = None
+    ) -> None:
+        ignored = () if ddp is None else ddp.parameters_to_ignore
+        trained = {name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored}
+        x, layout = self._lay_out(trained)
+        context = strategy.context
+        if ddp is not None:
+            context.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
+        context.weights_have_16_bits = 2 * sum(p.numel() for p in in_16_bits(trained.values())) > layout.numel
+        context.has_sparse_gradients = has_sparse_gradients(module)
+        self._describe_the_vector(strategy)
+        strategy.begin(x, layout, world, seed)
+        super().__init__(module, strategy)
+        self.parameters = trained
+        self.ignored = [parameter for name, parameter in module.named_parameters() if name in ignored]
+        self._ignored_names = ignored
+        self._num_first_parameters = len(trained)
+        # Replicas that apply the same mean should stay equal, but rounding on unlike processors lets them drift apart.
+        self._may_drift = strategy.replicated and strategy.reduces_gradients and world.size > 1 and not world.elastic
+        self._drift = Drift(strategy.world, trained)
+
+    def _lay_out(self, parameters: Mapping[str, nn.Parameter]) -> tuple[Tensor, Layout]:
+        """Returns the strategy's vector for these parameters, and its layout."""
+        named = list(parameters.items())
+        check_alike(named, dtypes=False)
+        dtype = reduce(torch.promote_types, {p.dtype.to_real() for _, p in named})
+        layout = lay_out(named, alignment_of(dtype))
+        self.permuted = {name: p for name, p in named if is_permuted(p)}
+        self._shapes = {name: p.shape for name, p in named}
+        self._strides = {name: p.stride() for name, p in named}
+        return vector_without_memory(layout, dtype, named[0][1].device), layout
+
+    def _describe_the_vector(self, strategy: Strategy) -> None:
+        """Tells the strategy which parameters are no views of its vector. Here it does not ask."""
+
+    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().follow(optimizer, wrappers)
+        self._optimizers = [optimizer, *wrappers]
+        self._members = [member for each in self._optimizers for member in members_of(each)]
+        self._num_first_groups = len(optimizer.param_groups)
+        self._watch()
+
+    def _watch(self) -> None:
+        """Sets up the watches that depend on the optimizer, or on which parameters are trained."""
+        self._trained_ids = {id(parameter) for parameter in self.parameters.values()}
+        self._extra_parameters = ExtraParameters(self.optimizer, [*self.parameters.values(), *self.ignored])
+
+    # --- memory formats ------------------------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def undo_conversions(self) -> None:
+        """Gives parameters their strides back, as after ``module.to(memory_format=…)``. DDP would scramble their gradients."""
+        for name, parameter in self.parameters.items():
+            if parameter.stride() == self._strides[name] and parameter.shape == self._shapes[name]:
+                continue
+            if parameter.shape != self._shapes[name]:
+                shapes = f"{list(self._shapes[name])} in prepare(), and {list(parameter.shape)} now"
+                raise UserError(f"parameter {name} had the shape {shapes}: change the model before that")
+            if is_permuted(parameter) and not self._has_warned_of_strides:
+                self._has_warned_of_strides = True
+                logger.warning(CONVERTED_LATE.format(name=name))
+            move(parameter, parameter.new_empty_strided(parameter.shape, self._strides[name]))
+
+    @torch.no_grad()
+    def make_contiguous(self) -> None:
+        """Makes the ``permuted`` parameters contiguous, for workers whose memory formats differ."""
+        for name, parameter in self.permuted.items():
+            move(parameter, torch.empty_like(parameter, memory_format=torch.contiguous_format))
+            self._strides[name] = parameter.stride()
+
+    # --- a step --------------------------------------------------------------------------------------------------------------
+
+    def before_step(self, step: int) -> bool:
+        if self.permuted:
+            match_strides(self._members, self.permuted.values())
+        return self._call_the_strategy(step)
+
+    def _call_the_strategy(self, step: int) -> bool:
+        return self.strategy.before_step()
+
+    def after_step(self, step: int, advance: Callable[[], None]) -> None:
+        if self.permuted:  # the optimizers of bitsandbytes give them contiguous memory
+            self.undo_conversions()
+        advance()
+
+    def undo_drift_if_due(self, step: int) -> None:
+        if not self._may_drift or step % self._drift.steps_between:
+            return
+        state = replicated_state(self.optimizer, self.parameters.values())
+        # The strategy's own state that is equal on all workers is included, except under a delay, where a job is changing it.
+        shared = () if delays_gradients(self.strategy) else self.strategy.shared.values()
+        with self.live():
+            self._drift.check(step, self._memory(), [*state, *shared], self.optimizer)
+
+    def _memory(self) -> list[Tensor]:
+        """Returns the tensors that hold the trained weights, inside :meth:`live`."""
+        return [parameter.data for parameter in self.parameters.values()]
+
+    # --- more parameters -----------------------------------------------------------------------------------------------------
+
+    def widen_if_needed(self, step: int) -> bool:
+        if not self._extra_parameters.trained():
+            return False
+        self._before_widening(step)
+        new = {name: p for name, p in self._named().items() if is_trained(p) and id(p) not in self._trained_ids}
+        admit_more(self.module, new)
+        if self.strategy.lockstep:
+            make_equal({name: parameter.detach() for name, parameter in new.items()}, self.world, what="new parameters")
+        self._take_in(new.keys())
+        if step and logs_for_host(self.world):  # 0 is before training
+            numel = sum(parameter.numel() for parameter in new.values())
+            logger.info(f"from step {step} on, {numel:,} more weights are trained and exchanged, first {next(iter(new))}")
+        return True
+
+    def _before_widening(self, step: int) -> None:
+        """Does nothing for replicas, which are equal already."""
+
+    def _named(self) -> dict[str, nn.Parameter]:
+        """Returns all parameters of module and optimizer by name, frozen ones too, except the ``ignored``."""
+        ignored = {id(parameter) for parameter in self.ignored}
+        return {name: p for name, p in named_parameters(self.module, self.optimizer).items() if id(p) not in ignored}
+
+    def _take_in(self, new: Collection[str]) -> None:
+        """Lets the strategy go on with the ``new`` parameters too, in the module's order."""
+        self.parameters = {name: p for name, p in self._named().items() if name in new or id(p) in self._trained_ids}
+        x, layout = self._lay_out(self.parameters)
+        self._describe_the_vector(self.strategy)
+        self._watch()
+        self._drift.follow(self.parameters)
+        self.strategy.widen(x, layout)
+        self.strategy.follow(self.optimizer)
+
+    # --- exporting and ending ------------------------------------------------------------------------------------------------
+
+    def exporting(self) -> AbstractContextManager[None]:
+        return preserving_state_dicts(self.module, self.parameters.values())
+
+    def undo_drift(self) -> None:
+        if self._may_drift:
+            with self.live():
+                self._drift.finish(self._memory(), self.optimizer)
+
+    def merge_buffers(self) -> None:
+        own = {name: buffer[None] for name, buffer in self.module.named_buffers() if name not in self._ignored_names}
+        settle_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
+
+    # --- checkpoints ---------------------------------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        """Returns the parameters and groups that were added since the start. Weights in place have no rounding errors."""
+        state: dict[str, Any] = {"rounded": []}
+        groups = self.optimizer.param_groups
+        if len(groups) > self._num_first_groups or len(self.parameters) > self._num_first_parameters:
+            names = {id(p): name for name, p in named_parameters(self.module, self.optimizer).items()}
+            state["trained"] = {name: p.requires_grad for name, p in self.parameters.items()}
+            state["groups"] = [[names[id(p)] for p in group["params"]] for group in groups]
+        return state
+
+    def prepare_restore(self, saved: dict[str, Any]) -> bool:
+        if "trained" not in saved:
+            return False
+        named = self._named()
+        num_groups = len(self.optimizer.param_groups)
+        needed = [*saved["trained"], *(name for names in saved["groups"][num_groups:] for name in names)]
+        missing = [name for name in needed if name not in named]
+        if missing:
+            raise UserError(f"the saved run trained {missing[0]}, which this model does not have: add it before resuming")
+        add_groups(self.optimizer, saved["groups"], named)
+        new = [name for name in saved["trained"] if id(named[name]) not in self._trained_ids]
+        for name in new:
+            named[name].requires_grad_(saved["trained"][name])
+        if new:
+            self._take_in(new)
+        return bool(new)
+
+    def as_reals(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        if not any(state.is_complex() for state in states.values()):
+            return dict(states)
+        return legacy("complex_vectors").as_pairs(states, self.parameters, self.strategy.layout)
+
+    def load_vector(self, parameters: Tensor) -> None:
+        """Copies ``parameters [1, d]`` into the weights. Up to release 0.4.0, a single process saved them under any strategy."""
+        for name, values in self.strategy.layout.named(parameters[0]):
+            as_reals(self.parameters[name].data).copy_(values)

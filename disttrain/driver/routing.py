@@ -1,0 +1,67 @@
+"""Chooses the route of a whole model's gradients, and puts the model into torch's DDP if that route needs it.
+
+`sharded/routing.py` does the same for a sharded model.
+"""
+
+from contextlib import ExitStack
+
+from torch.nn.parallel import DistributedDataParallel
+
+from disttrain.driver.ddp.bucket_strides import agree_on_strides
+from disttrain.driver.ddp.hook import DDPRoute, in_ddp
+from disttrain.driver.ddp.switches import DDPWrapper, Wrapper, check_for_gradients, check_own_hook
+from disttrain.driver.model_state.whole import WholeWeights
+from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.routes.chosen import ChosenRoute
+from disttrain.driver.routes.delayed import DelayedRoute
+from disttrain.driver.routes.in_step import StepRoute
+from disttrain.driver.routes.trial_steps import TrialSteps
+from disttrain.strategies.roles import DelegatesGradients, delays_gradients
+from disttrain.worlds.torch_world import TorchWorld
+from disttrain.worlds.world import World
+
+
+def route_for_a_whole_model(
+    weights: WholeWeights, world: World, ddp: DistributedDataParallel | None, are_alike: bool
+) -> tuple[GradientRoute, Wrapper]:
+    """Returns the route, and the wrapper of the module. All workers must call it.
+
+    ``ddp`` is the script's own, and ``are_alike`` says that the workers' modules are known to have the same strides.
+    """
+    strategy = weights.strategy
+    check_for_gradients(weights.module, ddp, strategy)
+    if ddp is not None:
+        check_own_hook(ddp, strategy)
+    sends_in_backward = strategy.reduces_gradients and not delays_gradients(strategy) and not world.elastic
+    if sends_in_backward and isinstance(world, TorchWorld):
+        agree_on_strides(weights, world, ddp, are_alike)
+        model = in_ddp(weights.module, strategy, world) if ddp is None else ddp
+        hook = DDPRoute(strategy, weights.parameters, model, weights.undo)
+        model.register_comm_hook(None, hook.reduce)
+        return _with_the_choice_of_a_delay(hook, weights), DDPWrapper(model, weights, hook, is_ours=ddp is None)
+
+    wrapper = Wrapper(weights.module) if ddp is None else DDPWrapper(ddp, weights)
+    if delays_gradients(strategy):
+        return _delayed_route(weights, weights.undo), wrapper
+    if world.elastic and strategy.gradients is not None:
+        return StepRoute(strategy, lambda: weights.parameters), wrapper
+    return GradientRoute(), wrapper
+
+
+def _with_the_choice_of_a_delay(usual: GradientRoute, weights: WholeWeights) -> GradientRoute:
+    strategy = weights.strategy
+    if not isinstance(strategy, DelegatesGradients):
+        return usual
+    return ChosenRoute(
+        usual,
+        choice=lambda: strategy if delays_gradients(strategy) else None,
+        build=lambda _, undo: _delayed_route(weights, undo),
+        undo=weights.undo,
+    )
+
+
+def _delayed_route(weights: WholeWeights, undo: ExitStack) -> DelayedRoute:
+    strategy = weights.strategy
+    in_step = StepRoute(strategy, lambda: weights.parameters)
+    trials = TrialSteps(weights.module, strategy, lambda: weights.parameters, undo)
+    return DelayedRoute(strategy, in_step, trials, [weights.module], list(weights.parameters.values()), undo)

@@ -1,0 +1,234 @@
+"""Proves at the start of a run that our route gives the gradients that FSDP's own all-reduce would.
+
+A route takes the place of a collective whose meaning depends on the program's settings, and on torch's version. We may not know
+all of these. So in the first pass, this file notes how FSDP calls its function ``foreach_reduce`` for each block, and keeps a
+small piece of a real gradient. Before the first update, it calls that function twice more with the piece, on a stand-in for the
+parameter: once with FSDP's own all-reduce, and once as in the run, followed by the route's uncompressed mean.
+
+The piece ends with *marks*, which show each process's weight in the result: entry i of each shard is zero except in process i.
+They make the proof valid for a gradient of zeros too, and tell what differs.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.core.errors import UserError
+from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.sharded.hybrid import ReplicaSwitch
+from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
+
+REAL_ENTRIES = 32
+"""The entries of a real gradient in each process's shard of the piece."""
+FSDP = "torch.distributed.fsdp._fully_shard"
+DIFFERS = (
+    "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {block}: {what}. No weight has been "
+    "changed. Remove what the program changes in FSDP's reduction, or take the strategy ddp, and please report this with your "
+    "version of torch, {version}"
+)
+UNKNOWN = (
+    "FSDP reduces gradients in a way that disttrain does not know, so it cannot prove that its exchange gives the same: take the "
+    "strategy ddp, or another version of torch than {version}"
+)
+
+
+class _Call(NamedTuple):
+    """A call of ``foreach_reduce`` for a parameter ``group``, without its parameters, gradients and partial sums."""
+
+    group: Any
+    function: Callable[..., Any]
+    arguments: list[Any]
+    options: dict[str, Any]
+    entries: Tensor
+    """Some entries of its first gradient."""
+    hook: Any
+    """The hook with which the switch has corrected the result, if any."""
+
+    @property
+    def settings(self) -> list[Any]:
+        return [each for each in (*self.arguments, *self.options.values()) if isinstance(each, int | float | torch.dtype)]
+
+
+class ReductionProof:
+    """Watches the reductions of the ``switch``'s blocks until :meth:`run` has passed, or ``undo`` is closed.
+
+    It counts its few bytes into ``traffic``. It calls none of the program's hooks and collectives, and changes no state.
+    """
+
+    def __init__(self, switch: ReplicaSwitch, traffic: Traffic, undo: ExitStack) -> None:
+        self.has_passed = False
+        self.switch = switch
+        self._traffic = traffic
+        self._calls: dict[int, _Call] = {}  # by the number of the parameter group
+        self._watching = undo.enter_context(ExitStack())
+        for number, group in enumerate(switch.groups):
+            self._watching.enter_context(wrapped(group, "post_backward", partial(self._post_backward, number)))
+
+    def _post_backward(self, number: int, original: Callable[..., None], /, *arguments: Any) -> None:
+        module: Any = import_module(f"{FSDP}._fsdp_param_group")
+        if not hasattr(module, "foreach_reduce"):
+            raise UserError(UNKNOWN.format(version=torch.__version__))
+        with replaced(module, "foreach_reduce", partial(self._note, number, module.foreach_reduce)):
+            original(*arguments)
+
+    def _note(
+        self, number: int, reduce: Callable[..., Any], /, parameters: Any, gradients: list[Tensor], *rest: Any, **options: Any
+    ) -> Any:
+        group = self.switch.groups[number]
+        if number not in self._calls and self.switch.are_apart and group.all_reduce_grads:
+            flat = gradients[0].detach().reshape(-1)
+            entries = flat[:: max(1, len(flat) // (REAL_ENTRIES * self._shards))][: REAL_ENTRIES * self._shards].clone()
+            own = partial(_without_state, group)
+            kept = {name: own(value) for name, value in options.items()}
+            self._calls[number] = _Call(group, reduce, list(map(own, rest)), kept, entries, group._all_reduce_hook)
+        return reduce(parameters, gradients, *rest, **options)
+
+    @property
+    def _shards(self) -> int:
+        return self.switch.mesh.size(1)
+
+    @torch.no_grad()
+    def run(self, average_: Callable[[Tensor], None], weight: Tensor | None, has_gradients: bool) -> None:
+        """Raises a UserError in all processes if the two ways differ. All must call it, when FSDP's backward has ended.
+
+        If a host has not trained yet, this does nothing, and the next exchange calls it again.
+
+        Args:
+            average_: overwrites a tensor by the route's uncompressed mean over the hosts.
+            weight: this host's weight in that mean; None if all count equally.
+            has_gradients: whether FSDP has reduced any gradient in this host.
+        """
+        if has_gradients and not self._calls:
+            raise UserError(UNKNOWN.format(version=torch.__version__))
+        calls = self._common_calls()
+        for call in calls:
+            piece = self._piece(call.entries)
+            ours = self._reduced(call, piece, by_fsdp=False)
+            average_(ours)
+            theirs = self._reduced(call, piece if weight is None else piece * float(weight), by_fsdp=True)
+            rounding = max(torch.finfo(dtype).eps for dtype in (piece.dtype, ours.dtype, call.group._reduce_dtype or piece.dtype))
+            what = self._first_of_all(difference_of(ours, theirs, rounding, self._shards))
+            if what:
+                block = call.group._module_fqn or "the model"
+                raise UserError(DIFFERS.format(block=block, what=what, version=torch.__version__))
+        if calls:
+            self.has_passed = True
+            self._calls.clear()
+            self._watching.close()
+
+    def _common_calls(self) -> list[_Call]:
+        """Returns a call for each combination of settings, of the blocks that all hosts have reduced."""
+        flags = []
+        seen = []
+        for number in range(len(self.switch.groups)):
+            call = self._calls.get(number)
+            is_new = call is not None and call.settings not in seen
+            if call is not None and is_new:
+                seen.append(call.settings)
+            flags.append([call is None, is_new])
+        anywhere = self._largest(torch.tensor(flags, dtype=torch.int32, device=self._device)).tolist()
+        return [self._calls[number] for number, (is_missing, is_new) in enumerate(anywhere) if is_new and not is_missing]
+
+    @property
+    def _device(self) -> torch.device:
+        return self.switch.groups[0].device
+
+    def _largest(self, values: Tensor) -> Tensor:
+        """Returns the maximum over all processes. It takes the mesh's own groups, because ours are yet to be proven."""
+        mesh = self.switch.mesh
+        for axis in range(mesh.ndim):
+            dist.all_reduce(values, dist.ReduceOp.MAX, group=mesh.get_group(axis))
+        self._count(values.nbytes)
+        return values
+
+    def _count(self, num_bytes: int) -> None:
+        sent = self._shards * num_bytes  # traffic is counted for the worker, whose processes all send
+        self._traffic.add(sent, all_reduce_wire_bytes(sent, self.switch.mesh.size(0)))
+
+    def _first_of_all(self, difference: str) -> str:
+        """Returns this process's ``difference``, or else a note that another has found one."""
+        differs = self._largest(torch.tensor([bool(difference)], dtype=torch.int32, device=self._device)).item()
+        return difference or ("another process has found a difference in its shard" if differs else "")
+
+    def _piece(self, entries: Tensor) -> Tensor:
+        """Returns a gradient with a row for each shard: real entries, of which the largest is 1, and then the marks."""
+        mesh = self.switch.mesh
+        piece = entries.new_zeros(self._shards, REAL_ENTRIES + mesh.size(), dtype=torch.float64)
+        real = entries.double().nan_to_num(0.0, 0.0, 0.0)
+        real = torch.cat([real, real.new_zeros(REAL_ENTRIES * self._shards - len(real))])
+        piece[:, :REAL_ENTRIES] = real.view(-1, self._shards).T / real.abs().max().clamp(min=1e-300)
+        host, shard = mesh.get_coordinate()
+        piece[:, REAL_ENTRIES + host * self._shards + shard] = torch.arange(1, self._shards + 1, device=entries.device)
+        return piece.to(entries.dtype)
+
+    def _reduced(self, call: _Call, piece: Tensor, by_fsdp: bool) -> Tensor:
+        """Returns this process's shard of what FSDP makes of ``piece``: with its own all-reduce, or as in the run."""
+
+        def own(argument: Any) -> Any:
+            if by_fsdp and argument is self.switch.alone:
+                return self.switch.replicas_of(call.group)
+            return None if by_fsdp and argument is call.hook else argument
+
+        parameter = _stand_in(call.group.fsdp_params[0], piece.shape[1])
+        options = {name: own(value) for name, value in call.options.items()}
+        in_flight = call.function([parameter], [piece.clone()], *map(own, call.arguments), **options)
+        call.group.device_handle.synchronize()  # FSDP works on streams of its own
+        del in_flight
+        if by_fsdp:
+            self._count(piece[0].nbytes)
+        reduced: Tensor = parameter.sharded_param.grad
+        return reduced.flatten()
+
+
+def _without_state(group: Any, argument: Any) -> Any:
+    """Drops the partial sum of earlier passes, and takes torch's own reduce-scatter in place of one that may keep a state."""
+    if argument is group._reduce_scatter_comm:
+        return import_module(f"{FSDP}._fsdp_collectives").DefaultReduceScatter()
+    return None if isinstance(argument, Tensor) else argument
+
+
+def _stand_in(parameter: Any, entries: int) -> Any:
+    """Returns a copy of FSDP's object for a parameter, whose shard is one row of ``entries``, and whose gradient is plain."""
+    from torch.distributed.tensor import Shard
+
+    stand_in = copy.copy(parameter)
+    stand_in.fsdp_placement = Shard(0)
+    stand_in.sharded_size = torch.Size([1, entries])
+    stand_in.contiguous_sharded_stride = (entries, 1)
+    stand_in.sharded_param = SimpleNamespace(grad=None)
+    stand_in.to_sharded_dtensor = lambda gradient: gradient
+    return stand_in
+
+
+def difference_of(ours: Tensor, theirs: Tensor, rounding: float, shards: int) -> str:
+    """Says how two results for one shard of the piece differ; empty if only by ``rounding``, the spacing of floats at 1."""
+    our_values = ours.double().tolist()
+    their_values = theirs.double().tolist()
+    if _agree(our_values, their_values, rounding):
+        return ""
+    our_marks = our_values[REAL_ENTRIES:]
+    their_marks = their_values[REAL_ENTRIES:]
+    absent = [process for process, mark in enumerate(our_marks) if not mark and their_marks[process]]
+    if absent:
+        return f"it lacks the gradients of host {absent[0] // shards}"
+    factor = sum(our_marks) / sum(their_marks) if sum(their_marks) else math.inf
+    if math.isfinite(factor) and _agree([value / factor for value in our_values], their_values, rounding):
+        return f"it gives {factor:.3g} times as much"
+    return "it gives other values, as if shards were swapped"
+
+
+def _agree(ours: Sequence[float], theirs: Sequence[float], rounding: float) -> bool:
+    """A mark is the sum of one term, and is rounded a few times. A real entry is a sum over all processes, in any order."""
+    marks = theirs[REAL_ENTRIES:]
+    of_sums = rounding * (2 + math.sqrt(len(marks))) * sum(map(abs, marks))
+    tolerances = [of_sums] * REAL_ENTRIES + [4 * rounding * abs(mark) for mark in marks]
+    return all(abs(one - other) <= tolerance for one, other, tolerance in zip(ours, theirs, tolerances, strict=True))

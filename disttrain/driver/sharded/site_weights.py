@@ -1,0 +1,278 @@
+"""The weights of a sharded worker that exchanges with other workers.
+
+A *site* is the processes that share one copy of the model under FSDP, and counts as one worker. Each of them runs the strategy on
+its *part* of the model, and saves only that part's state:
+
+- ``OwnShards`` are the shards that FSDP has given the process. They stay in place, and serve strategies that average gradients.
+- A ``ShardedPart`` has copies of some whole parameters, of which the process is the *shard owner*. Rounds need these. So do
+  sites whose first process, the *leader*, *relays* the messages of all. Weights must then be copied in and out of the vector.
+- ``auto`` makes rounds on a ``ShardedPart``, and leaves the gradients of ``OwnShards`` to another strategy, its *delegate*.
+
+Sites never send each other whole models. So they must start alike, and a script may load no weights in the middle of a run. It
+may load its best weights after the last step, and the sites then compare hashes.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain.core.errors import UserError
+from disttrain.core.forwarding import legacy
+from disttrain.core.hashes import sha256_of
+from disttrain.core.log import logger
+from disttrain.core.versions import ATTACH_STATE
+from disttrain.driver.model_state.constraints import write_lifetime_steps
+from disttrain.driver.model_state.loading import Written
+from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
+from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.sharded.delegated_state import StateWithADelegate
+from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
+from disttrain.driver.sharded.part import ShardedPart, begin_on_a_part
+from disttrain.driver.sharded.routing import route_for_shards
+from disttrain.driver.sharded.state import DividedState, Pieces
+from disttrain.driver.sharded.weights import ShardedWeights
+from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
+from disttrain.strategies.anywhere import runs_anywhere
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.restoring import rearrange
+from disttrain.strategies.roles import HasStatesByParameter, counted_steps
+from disttrain.worlds.drift import Drift, samples_of
+from disttrain.worlds.process.differences import refuse_differences
+from disttrain.worlds.site_world import SiteWorld
+
+FIRST_WITH_OWN_SHARDS = 8
+"""The format of ``attach``'s state from which a process of equal hosts saves the strategy's states of its own shards."""
+LOADED_INTO_SHARDS = (
+    "weights were loaded in the middle of a run of sharded sites, which do not send each other whole models: "
+    "load them before the first step, or after the last"
+)
+
+
+class SiteWeights(ShardedWeights):
+    """Begins a ``strategy`` on this process's ``part`` of a module. ``_writes`` notices a script's changes of the shards."""
+
+    def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int) -> None:
+        own_shards = begin_on_a_part(module, strategy, part, world, seed)
+        super().__init__(module, strategy, part.model, world)
+        self.part = part
+        self._site_world = world
+        self._must_compare_starts = False  # whether _refuse_unlike_starts() has yet to compare the sites
+        self._writes = ShardWrites(module, lambda: part.model.shards, self.undo)
+        part.model.after_writing = self._writes.after_a_move
+        self._state: StateOfShards | DividedState
+        if isinstance(part, OwnShards):
+            self._state = StateOfShards(strategy, part)
+        elif own_shards is not None:
+            self._state = StateWithADelegate(strategy, part.division, own_shards)
+        else:
+            self._state = DividedState(strategy, part.division, self.site)
+
+    def new_route(self) -> GradientRoute:
+        """Returns the route of these weights' gradients. All processes must call it, once."""
+        return route_for_shards(self.module, self.strategy, self.part, self._site_world, self.undo)
+
+    def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
+        """Turns on the check that all sites start alike, as a user's script may load any weights."""
+        self._must_compare_starts = self.world.size > 1
+        return False
+
+    def live(self) -> AbstractContextManager[None]:
+        return self.part.live()
+
+    @property
+    def _owned_part(self) -> ShardedPart:
+        """The part, in a site whose processes own whole parameters."""
+        assert isinstance(self.part, ShardedPart)
+        return self.part
+
+    def _hash_of_the_model(self) -> str:
+        """Returns a hash of the whole model. It gathers every parameter, so all processes must call it."""
+        return f"hash {sha256_of(dict(self.model.parameters))[:16]}"
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    def begin_step(self, steps_made: int) -> None:
+        """Refuses a load in the middle of the run."""
+        was_loaded = self._writes.was_loaded
+        self._writes.before_step(write_lifetime_steps(self.strategy))
+        has_begun = steps_made > 0 or self.world.is_newcomer
+        if was_loaded and has_begun and steps_made != self.strategy.context.total_steps:
+            raise UserError(LOADED_IN_THE_MIDDLE if self.world.elastic else LOADED_INTO_SHARDS)
+        self._refuse_unlike_starts(steps_made)
+        if runs_anywhere(self.strategy) and not has_begun and not counted_steps(self.strategy):
+            self._restart_if_weights_changed()
+
+    def before_exchange(self, step: int) -> None:
+        """Compares the starts already in backward, where gradients may leave before the first step."""
+        self._refuse_unlike_starts(step - 1)
+
+    def _refuse_unlike_starts(self, steps_made: int) -> None:
+        """Raises a UserError if fixed sites start from different weights or steps.
+
+        It runs as late as possible, because a script may load weights or resume after the strategy has begun.
+        """
+        if self._must_compare_starts:
+            # A resumed run compares only the steps, because its sites may have trained apart before they saved.
+            steps = counted_steps(self.strategy) or steps_made
+            start = {"the steps made": steps, "the first weights": None if steps else self._hash_of_the_model()}
+            refuse_differences(self.world, "start", start, SAME_START)
+            self._must_compare_starts = False
+
+    def _restart_if_weights_changed(self) -> None:
+        """Restarts a user's own strategy (``runs_anywhere``) if the script has loaded weights since it began.
+
+        Our strategies need no restart, because they read the weights in their first step.
+        """
+        before = self.part.x.clone()
+        with self.live():
+            if self.site.any(not torch.equal(before, self.part.x)):
+                self.strategy.restart(self.part.x)
+
+    def loss_at_the_vector(self, closure: Callable[[], Tensor]) -> Tensor:
+        """Returns the site's mean loss."""
+        self._owned_part.write()
+        return self.site.sum(closure()) / self.site.size
+
+    def before_step(self, step: int) -> bool:
+        """The default ``before_step`` of a strategy does nothing, so no weights are fetched for it."""
+        overrides_before_step = type(self.strategy).before_step is not Strategy.before_step
+        with self._live_for_a_users_strategy() if overrides_before_step else nullcontext():
+            return self.strategy.before_step()
+
+    def after_step(self, step: int, advance: Callable[[], None]) -> None:
+        self._writes.after_a_move()  # so that the optimizer's change is not taken for a write by the script
+        with self._live_for_a_users_strategy():
+            advance()
+
+    def _live_for_a_users_strategy(self) -> AbstractContextManager[None]:
+        """Returns the context for the strategy's calls in a step.
+
+        A user's strategy knows nothing of shards, so its whole vector is brought up to date. Ours fetch a fragment themselves
+        when they need it, by ``world.part.live``.
+        """
+        return self.live() if runs_anywhere(self.strategy) else nullcontext()
+
+    # --- evaluating and ending ---------------------------------------------------------------------------------------
+
+    @contextmanager
+    def keeping_loaded_weights(self) -> Iterator[None]:
+        if self._written_in_the_site():
+            self._writes.set_aside()
+        yield
+        self._writes.take_back()  # restores that copy, if there is one
+
+    def _written_in_the_site(self) -> Written:
+        """Returns how the script has replaced weights in any process since the last step. ``Written.NOTHING`` is false."""
+        written_here = torch.tensor(int(self._writes.written), device="cpu")
+        return Written(int(self.site.max(written_here)))
+
+    def are_the_result(self, has_all_steps: bool) -> bool:
+        return self._writes.was_loaded or self.site.any(has_all_steps and bool(self._writes.written))
+
+    def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
+        """Context in which the shards hold ``parameters``, which are laid out as the strategy's vector."""
+
+        def show() -> None:
+            self.strategy.x.copy_(parameters)
+            self._owned_part.write()
+
+        return self._writes.showing(show)
+
+    @torch.no_grad()
+    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+        """Ends with the strategy's result, or with loaded weights if all sites have the same.
+
+        Sites compare loaded weights by their hashes, and never send them. If these differ, that is an error after
+        ``load_state_dict``. After a write in place, it is a warning, and the strategy's result stays.
+        """
+        written = self._written_in_the_site()
+        digest = None
+        if written:
+            self._writes.set_aside()
+            digest = self._hash_of_the_model()
+        catch_up()
+        take(self.strategy.finish)
+        world = self.world
+        reports = world.exchange_metadata({"written": int(written), "hash": digest})
+        agree = len({report["hash"] for report in reports}) == 1
+        self._writes.take_back(is_wanted=agree or written == Written.LOADED)
+        if any(report["written"] == Written.LOADED for report in reports):
+            result = {"the weights that were loaded after the last step": digest}
+            refuse_differences(world, "result", result, "Load the same in all sites, or call finish() first")
+        elif written and not agree:
+            logger.warning(NOT_ALIKE)
+
+    @torch.no_grad()
+    def undo_drift(self) -> None:
+        """Gives fixed replicas the first site's weights, if they differ. All must call it."""
+        if not self.strategy.replicated or self.world.size == 1:
+            return
+        reports = self.world.exchange_metadata({"hash": self._hash_of_the_model()})
+        if len({report["hash"] for report in reports}) > 1:
+            samples = []  # a few entries of each parameter, which show whether more than rounding has caused the difference
+            for name, whole in self.model.one_by_one(self.model.trained).items():
+                samples += samples_of({name: whole})
+                self.model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
+            if not Drift(self.world).warn_of_a_fault("at the end", self.model.trained, samples, self.optimizer):
+                logger.warning("the sites' models differ, as happens on different processors: all get the first site's")
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    @property
+    def _divided_state(self) -> DividedState:
+        """The strategy's state, in a site whose processes own whole parameters."""
+        assert isinstance(self._state, DividedState)
+        return self._state
+
+    def settling(self) -> AbstractContextManager[None]:
+        return self.live()
+
+    # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. A *piece* is one
+    # parameter's part of a strategy's state. The *small state* is the rest, such as counters, and is equal in all processes.
+
+    def pieces(self, with_local: bool = True) -> dict[str, Tensor]:
+        return self._state.pieces() if with_local else self._divided_state.pieces_of(self.strategy.shared)
+
+    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
+        return self._state.own_pieces(saved)
+
+    def take_server_errors(self, saved: Pieces) -> None:
+        if isinstance(self.strategy, HasStatesByParameter):
+            errors = self._state.server_errors(saved)
+            if errors:
+                self.strategy.take_server_errors(errors)
+
+    def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
+        states = self.strategy.shared
+        if with_local:
+            states = states | self.strategy.local
+        return self._state.small(states)
+
+    def completed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Also converts the states that an earlier release has saved by shard owners."""
+        if not self.strategy.replicated and "sharded" not in state_dict.get("optimizer", {}):
+            raise ValueError("the state is of a whole model, and this one is sharded: load only the weights, before attach()")
+        # In earlier releases, only the leader has saved all of the state that is equal in all processes.
+        small, driver = self.site.from_leader(lambda: (self._state.small(state_dict["strategy"]), state_dict.get("driver", {})))
+        states = state_dict["strategy"]
+        if self._is_of_former_shard_owners(state_dict):
+            states = self._moved_to_own_shards(states, driver)
+        return state_dict | {"strategy": states | small, "driver": driver}
+
+    def _is_of_former_shard_owners(self, state_dict: dict[str, Any]) -> bool:
+        """Returns whether an earlier release has saved the states of whole parameters, where this process now keeps shards."""
+        is_old = ATTACH_STATE.version_of(state_dict, "the state") < FIRST_WITH_OWN_SHARDS
+        return is_old and isinstance(self.part, OwnShards) and state_dict["worker"] == self.worker
+
+    def _moved_to_own_shards(self, states: dict[str, Tensor], driver: dict[str, Any]) -> dict[str, Tensor]:
+        """Scatters the shard owners' saved ``states`` into the strategy of each process, and returns this process's."""
+        rearrange(self.strategy, driver)
+        self.strategy.settle()
+        legacy("relayed_states").take_relayed_states(self.strategy, self.part, states)
+        return self.strategy.shared | self.strategy.local
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        self._writes.begin_anew()
