@@ -86,7 +86,7 @@ class DDPRoute(GradientRoute):
         self._idle_since: torch.cuda.Event | None = None  # the same point on a GPU, whose time the host does not see
         self._exposed = 0.0
         self._watched = [*parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(CURE_UNDER_DDP)
+        self._repeats = RepeatedExchanges(CURE_UNDER_DDP, strategy.world)
         self._repeats.watch(self._watched, undo or ExitStack())
 
     def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:

@@ -15,6 +15,8 @@ from torch.utils.hooks import unserializable_hook
 
 from disttrain.core.dtensors import shard_of
 from disttrain.core.log import logger
+from disttrain.worlds.same_start import logs_for_host
+from disttrain.worlds.world import World
 
 REPEATED = (
     "the loop accumulates gradients, and exchanges their growing sum in several passes of one step. Each exchange rounds that "
@@ -30,7 +32,8 @@ class RepeatedExchanges:
     It needs no optimizer. A loop that drops its gradients, or moves the weights, between two passes does not accumulate.
     """
 
-    def __init__(self, cure: str) -> None:
+    def __init__(self, cure: str, world: World) -> None:
+        self._logs = logs_for_host(world)
         self._message = REPEATED.format(cure=cure)
         self._version: int | None = None  # of the parameter in the last exchange, until its gradient is seen to be dropped
         self._holds_a_mean = False
@@ -58,7 +61,8 @@ class RepeatedExchanges:
     def after_exchange(self, parameter: Tensor) -> None:
         if self._holds_a_mean and not self._has_warned:
             self._has_warned = True
-            logger.warning(self._message)
+            if self._logs:
+                logger.warning(self._message)
         self._holds_a_mean = False
         self._version = parameter._version
 

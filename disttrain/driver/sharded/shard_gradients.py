@@ -160,7 +160,7 @@ class FSDPRoute(ShardsInTheStep):
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         after_each_gradient(self._parameters.values(), self._after_reduction, undo)
         self._watched = [*self._parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(CURE_UNDER_FSDP)
+        self._repeats = RepeatedExchanges(CURE_UNDER_FSDP, strategy.world)
 
     @property
     def waits_for_the_step(self) -> bool:

@@ -72,7 +72,11 @@ class SiteWeights(ShardedWeights):
 
     def new_route(self) -> GradientRoute:
         """Returns the route of these weights' gradients. All processes must call it, once."""
-        return route_for_shards(self.module, self.strategy, self.part, self._site_world, self.undo)
+        try:
+            return route_for_shards(self.module, self.strategy, self.part, self._site_world, self.undo)
+        except UserError:
+            self.close()  # the script may go on with FSDP's own all-reduce
+            raise
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         """Turns on the check that all sites start alike, as a user's script may load any weights."""
