@@ -6,10 +6,11 @@ layout         dense: not sparse, nested or a lazy conjugate
 strides        any, such as those of ``channels_last``, as long as each entry has a place of its own
 class          ``nn.Parameter``, a subclass that leaves the computing to torch, or FSDP2's DTensor
 values         present: not lazy, and on the meta device only if the model is still to be sharded
-shared memory  none with another parameter, a buffer or a view that a module keeps. One parameter may have several names
+shared memory  none with another trained parameter. One parameter may have several names
 =============  ============================================================================================================
 
-Trained tensors move into the flat vector of ``parameters.py``, so whatever shared their memory would no longer follow them.
+Sharding and simulating move the trained tensors, and whatever shared their memory would no longer follow them. There, they may
+share none with a frozen parameter, a buffer or a view that a module keeps either.
 """
 
 from collections import defaultdict
@@ -32,8 +33,7 @@ def admit(
 ) -> None:
     """Raises a UserError, with a name and a fix, unless all trained parameters are allowed. The ``ignored`` are not checked.
 
-    With ``keeps_its_memory``, as at a federated site, the parameters do not move into a flat vector. They may then share memory
-    with tensors that are not trained.
+    With ``keeps_its_memory``, as in a whole model, the parameters may share memory with tensors that are not trained.
     """
     trained = {
         name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad and name not in ignored
@@ -45,10 +45,10 @@ def admit(
         _refuse_views(module, trained)
 
 
-def admit_more(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
-    """Like :func:`admit`, for parameters that a loop begins to train later. They may also be outside the module."""
+def admit_more(trained: Mapping[str, Tensor]) -> None:
+    """Like :func:`admit`, for a whole model's parameters, once its loop has added some. They may be outside the module."""
     _admit_each(trained, may_be_sharded=False)
-    _refuse_views(module, trained)
+    _refuse_shared_memory(trained, trained.keys())
 
 
 def _admit_each(trained: Mapping[str, Tensor], may_be_sharded: bool) -> None:

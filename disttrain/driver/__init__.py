@@ -1,12 +1,12 @@
 """The driver: it runs a strategy inside a torch training step, in our loop, a user's script or a Trainer.
 
-The driver is one class in three files. `base.py` hooks into the model, `stepping.py` into the optimizer's step, and
-`attachment.py` adds evaluating, ending and saving. Begin with `stepping.py`.
-Gradients leave in backward by `gradient_jobs.py`, in the step by `step_gradients.py`, and with a delay by `late_sending.py`.
-Under a delay, `common_steps.py` checks that a user's loop makes the same steps on all workers.
+`stepping.py` hooks into the optimizer's step, and its subclass in `attachment.py` adds evaluating, ending and saving. Begin with
+`stepping.py`. A driver holds two objects, which are chosen when the strategy is attached:
 
-- `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
-- `model_state/` keeps weights and buffers consistent when a script loads, clamps or copies them.
-- `balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
-- `sharded/` serves a worker whose model FSDP has sharded.
+- Its *weights* (`model_state/`) stay in place, lie in a strategy's vector, or are FSDP's shards (`sharded/`).
+- Its *route* (`routes/`) brings gradients to the strategy: by DDP's hook, after FSDP's reduction, or in the optimizer's step.
+  `routing.py` chooses it for a whole model. ``comm_hook`` and ``disttrain attach`` use the same routes without a driver.
+
+`ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
+`balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
 """

@@ -1,8 +1,9 @@
 """Keeps the model's weights and buffers consistent across workers, whatever a script does to them between steps.
 
-A strategy exchanges one flat vector, and expects that only the optimizer changes it. Scripts also load, clamp, copy and unfreeze
-weights. Begin with `weights.py`, which handles these cases with the help of `loading.py`, `state_dicts.py`, `constraints.py` and
-`copies.py`. `buffer_broadcast.py` keeps buffers equal during a run, and `buffers.py` merges them at its end.
+Begin with `weights.py`, the interface, and `whole.py`, whose weights stay in place. Other strategies need one flat vector, and
+expect that only the optimizer changes it. But scripts also load, clamp and copy weights: `in_vector.py` handles that, with the
+help of `loading.py`, `state_dicts.py`, `constraints.py` and `copies.py`.
+`buffer_broadcast.py` keeps buffers equal during a run, and `buffers.py` merges them at its end.
 `fused_strides.py` serves fused optimizers if weights are in a format such as ``channels_last``.
 
 All of this runs in the loop's thread, partly in the hooks of ``state_dict``, ``load_state_dict`` and the optimizer's step. Only

@@ -194,7 +194,7 @@ class WholeWeights(ModelWeights):
             return False
         self._before_widening(step)
         new = {name: p for name, p in self._named().items() if is_trained(p) and id(p) not in self._trained_ids}
-        admit_more(self.module, new)
+        admit_more({**self.parameters, **new})
         if self.strategy.lockstep:
             make_equal({name: parameter.detach() for name, parameter in new.items()}, self.world, what="new parameters")
         self._take_in(new.keys())
