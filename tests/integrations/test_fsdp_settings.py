@@ -258,6 +258,18 @@ def test_the_proof_finds_a_setting_of_a_single_block_that_the_route_ignores(work
     workers(4, without_the_correction)
 
 
+def in_another_way(world):
+    """A later torch might reduce by a function that the proof does not watch."""
+    program = Program(world, "attach")
+    unseen = patch.object(proof.ReductionProof, "_note", lambda _, number, reduce, *rest: reduce(*rest))
+    with unseen, pytest.raises(UserError, match="cannot prove"):
+        program.train()
+
+
+def test_a_reduction_that_the_proof_cannot_see_is_refused(workers):
+    workers(4, in_another_way)
+
+
 def accumulating(world):
     def warnings_of(before_step):
         with logged() as said:

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from disttrain.core.errors import UserError
+from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
@@ -72,6 +73,12 @@ class ReductionProof:
         self._watching = undo.enter_context(ExitStack())
         for number, group in enumerate(switch.groups):
             self._watching.enter_context(wrapped(group, "post_backward", partial(self._post_backward, number)))
+        self._has_reduced = False
+        shards = [each.sharded_param for group in switch.groups for each in group.fsdp_params]
+        after_each_gradient([shard for shard in shards if shard.requires_grad], self._after_reduction, self._watching)
+
+    def _after_reduction(self, _: Tensor) -> None:
+        self._has_reduced |= self.switch.are_apart
 
     def _post_backward(self, number: int, original: Callable[..., None], /, *arguments: Any) -> None:
         module: Any = import_module(f"{FSDP}._fsdp_param_group")
@@ -97,7 +104,7 @@ class ReductionProof:
         return self.switch.mesh.size(1)
 
     @torch.no_grad()
-    def run(self, average_: Callable[[Tensor], None], weight: Tensor | None, has_gradients: bool) -> None:
+    def run(self, average_: Callable[[Tensor], None], weight: Tensor | None) -> None:
         """Raises a UserError in all processes if the two ways differ. All must call it, when FSDP's backward has ended.
 
         If a host has not trained yet, this does nothing, and the next exchange calls it again.
@@ -105,9 +112,8 @@ class ReductionProof:
         Args:
             average_: overwrites a tensor by the route's uncompressed mean over the hosts.
             weight: this host's weight in that mean; None if all count equally.
-            has_gradients: whether FSDP has reduced any gradient in this host.
         """
-        if has_gradients and not self._calls:
+        if self._has_reduced and not self._calls:
             raise UserError(UNKNOWN.format(version=torch.__version__))
         calls = self._common_calls()
         for call in calls:

@@ -70,7 +70,7 @@ class ShardsInTheStep(StepRoute):
 
     def _exchange(self, has_gradients: bool) -> Tensor:
         """Swaps the gradients for the previous step's means, and returns their norm. The base class's ``exchange`` calls it."""
-        self._prove(has_gradients)
+        self._prove()
         self._swap(has_gradients)
         return self._norm_of_the_means()
 
@@ -78,13 +78,13 @@ class ShardsInTheStep(StepRoute):
         assert self._loop is not None
         return self._loop.weights.norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
 
-    def _prove(self, has_gradients: bool) -> None:
+    def _prove(self) -> None:
         """Refuses hooks that would see other gradients than under FSDP alone. The first exchange also runs the proof."""
         if self._proof is None:
             return
         self._proof.switch.refuse_hooks()
         if not self._proof.has_passed:
-            self._proof.run(self._average_plainly_, self._strategy.context.gradient_weights, has_gradients)
+            self._proof.run(self._average_plainly_, self._strategy.context.gradient_weights)
 
     def _average_plainly_(self, gradient: Tensor) -> None:
         """Overwrites a tensor by its uncompressed mean, which takes the way of the strategy's messages between the hosts."""
@@ -296,7 +296,6 @@ class FSDPRoute(ShardsInTheStep):
 
     def _finish(self, sending: _Sending) -> None:
         """Sends the remaining gradients, and waits until all means are in place."""
-        has_gradients = self._has_unsent
         while len(sending.gradients) < len(self._order):
             self._send_the_next(sending)
         sending.jobs.finish().take()
@@ -305,7 +304,7 @@ class FSDPRoute(ShardsInTheStep):
                 self._parameters[name].grad = gradient
         self._was_sent = True
         self._has_unsent = False
-        self._prove(has_gradients)
+        self._prove()
 
     # --- the step ----------------------------------------------------------------------------------------------------
 
