@@ -33,7 +33,6 @@ from disttrain.strategies.gossip.communication import (
     active_pairs,
     squared_length,
 )
-from disttrain.strategies.gossip.peers import Peers
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.rounds import InRounds
 from disttrain.strategies.topology import (
@@ -46,6 +45,7 @@ from disttrain.strategies.topology import (
 )
 from disttrain.worlds.bounded_mean import sent_entries
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
+from disttrain.worlds.peers import Peers
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
 

@@ -13,9 +13,9 @@ from disttrain.elastic_runs.worlds.gathering_world import Participant
 from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import RareGossipConfig
-from disttrain.strategies.gossip.staged_mean import mean_in_stages
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.messages import PLAIN, Header, Update
+from disttrain.worlds.staged_mean import mean_in_stages
 from tests.hub.store.memory import MemoryBucket, MemoryObjects, MemoryStore
 
 ENTRIES, ROUNDS = 100_000, 40

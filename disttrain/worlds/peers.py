@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from disttrain.strategies.gossip.staged_mean import mean_in_stages
 from disttrain.worlds.bounded_mean import bounded_mean
 from disttrain.worlds.messages import Attendance, Header, Message, Result, Vectors, length_of
+from disttrain.worlds.staged_mean import mean_in_stages
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 
