@@ -21,7 +21,7 @@ from disttrain.driver.attachment import attach
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import Strategy
-from disttrain.strategies.roles import delays_gradients
+from disttrain.strategies.roles import delays_gradients, leaves_the_weights_alone
 from disttrain.worlds import StackedWorld, TorchWorld
 
 SIZES = (2, 4, 5)
@@ -85,10 +85,25 @@ def record(
                 place.copy_(module.get_parameter(name).grad)
         optimizer.step()
         optimizer.zero_grad()
-        parameters.append(strategy.x[0].clone())
-    result = strategy.finish().clone()
+        parameters.append(vector_of(module, strategy)[0])
+    result = result_of(module, strategy)
     traffic = world.traffic.payload_bytes - counted[0], world.traffic.wire_bytes - counted[1]
     return Recording(torch.stack(gradients), torch.stack(parameters), result, traffic)
+
+
+def vector_of(module: nn.Module, strategy: Strategy) -> Tensor:
+    """A copy of the strategy's vector ``[1, d]``, or of the weights in its layout, if they have stayed in place."""
+    if not leaves_the_weights_alone(strategy):
+        return strategy.x.clone()
+    vector = strategy.x.new_zeros(strategy.x.shape)
+    for name, place in strategy.layout.named(vector[0]):
+        place.copy_(module.get_parameter(name).detach())
+    return vector
+
+
+def result_of(module: nn.Module, strategy: Strategy) -> Tensor:
+    result = strategy.finish().clone()
+    return vector_of(module, strategy) if leaves_the_weights_alone(strategy) else result
 
 
 def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:

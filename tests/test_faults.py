@@ -12,6 +12,7 @@ from disttrain.strategies import DDPConfig, Strategy
 from tests.failed_workers import failure, nothing_left
 from tests.faults import Corrupt, Delay, Freeze, Kill, inject
 from tests.kit import WorkerFailed
+from tests.parity import vector_of
 
 __all__ = ["nothing_left"]  # a fixture, at work in this file too
 pytestmark = pytest.mark.new_processes
@@ -34,7 +35,7 @@ def trained(world, *faults):
         optimizer.step()
         optimizer.zero_grad()
         seconds.append(time.monotonic() - start)
-    return strategy.x.clone(), max(seconds)
+    return vector_of(module, strategy), max(seconds)
 
 
 @pytest.mark.parametrize("fault", [Delay(rank=1, step=3, seconds=1.0), Freeze(rank=1, step=3, seconds=1.0)])

@@ -47,9 +47,6 @@ class Strategy:
 
     averages_gradients: bool = False
     """Whether torch's own all-reduce averages the gradients. A strategy with another reduction overrides ``reduce``."""
-    only_averages_gradients: ClassVar[bool] = False
-    """Whether the strategy needs only the shape, dtype and device of ``x``. The weights then stay where the script has them. A
-    subclass does not inherit this."""
     replicated: bool = False
     """Whether parameters and optimizer state are equal on all workers after every step."""
     one_result: bool = False

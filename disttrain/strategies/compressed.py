@@ -30,7 +30,14 @@ from disttrain.strategies.base import share_of_ddp, strategies
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.in_groups import InGroups
 from disttrain.strategies.needs import Capability, Need, needs_of_compression
-from disttrain.strategies.roles import Blocks, HasBlocks, HasStatesByParameter, overwrite, report_lost_errors
+from disttrain.strategies.roles import (
+    Blocks,
+    HasBlocks,
+    HasStatesByParameter,
+    OnlyAveragesGradients,
+    overwrite,
+    report_lost_errors,
+)
 from disttrain.worlds.messages import PLAIN, Attendance, Header
 from disttrain.worlds.weighing import Weights
 
@@ -48,14 +55,13 @@ class _Exchanged(NamedTuple):
     attendance: Attendance
 
 
-class Compressed(HasBlocks, HasStatesByParameter, InGroups):
+class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroups):
     """Averages compressed gradients in every step, with error feedback.
 
     Under DDP, FSDP and a delay, the methods that reduce run on the gradient lane, one portion after another. All other methods
     run in the training loop's thread, when no such job is left. So no lock is needed.
     """
 
-    only_averages_gradients = True
     temporary_copies = 4.0
 
     def __init__(self, config: "CompressedConfig") -> None:

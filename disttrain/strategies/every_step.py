@@ -20,7 +20,7 @@ from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups
 from disttrain.strategies.needs import Capability, Need
-from disttrain.strategies.roles import overwrite
+from disttrain.strategies.roles import OnlyAveragesGradients, overwrite
 from disttrain.worlds.messages import Packed, Result
 from disttrain.worlds.part_owners import check_division
 from disttrain.worlds.parts import cut
@@ -28,20 +28,19 @@ from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import World
 
 
-class DDP(Strategy):
+class DDP(OnlyAveragesGradients, Strategy):
     """Leaves the averaging to torch's own all-reduce, which `driver/ddp/hook.py` starts for each bucket."""
 
     replicated = True
     lockstep = True
     averages_gradients = True
-    only_averages_gradients = True
 
 
 WIDENED_ENTRIES = 2**20
 """Entries of each worker that are in fp32 at a time, to save memory."""
 
 
-class DDPCast(InGroups):
+class DDPCast(OnlyAveragesGradients, InGroups):
     """Averages gradients that are rounded to 16 bits, summed in fp32 in the workers' order, and rounded once more.
 
     It sends as much as a ring all-reduce in 16 bits, which would round after each of its n - 1 additions. A group
@@ -49,7 +48,6 @@ class DDPCast(InGroups):
     reduce run as jobs on the gradient lane.
     """
 
-    only_averages_gradients = True
     temporary_copies = 3.0
 
     def arrange(self, group_size: int) -> None:

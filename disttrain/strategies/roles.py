@@ -1,7 +1,8 @@
 """Optional interfaces of a strategy, each a mixin class. The driver finds them by ``isinstance`` and the functions here.
 
 - Rounds: :class:`Rounds` and :class:`ToleratesLateRounds`.
-- Gradients: :class:`ReducesInPlace`, :class:`MayDelayGradients`, :class:`DelegatesGradients`, or none: :class:`ForwardOnly`.
+- Gradients: :class:`OnlyAveragesGradients`, :class:`ReducesInPlace`, :class:`MayDelayGradients`, :class:`DelegatesGradients`, or
+  none: :class:`ForwardOnly`.
 - Checkpoints: :class:`HasBlocks`, :class:`HasArrangement` and :class:`HasStatesByParameter`.
 
 ``shared`` and ``local`` are a strategy's saved states: the one that is equal on all workers, and each worker's own. The driver
@@ -236,9 +237,13 @@ def report_lost_errors(names: Iterable[str]) -> None:
         logger.info("note: the workers have changed, so error feedback begins anew. It held a fraction of one step's gradient")
 
 
+class OnlyAveragesGradients:
+    """Marks a strategy that needs only the shape, dtype and device of ``x``. The weights then stay where the script has them."""
+
+
 def leaves_the_weights_alone(strategy: Strategy) -> bool:
-    """Returns whether a strategy never reads or writes its vector. Its own class must say so, because a subclass might."""
-    return bool(vars(type(strategy)).get("only_averages_gradients", False))
+    """Returns whether the strategy's own class has that mark. A subclass does not inherit it, because it may read ``x``."""
+    return OnlyAveragesGradients in type(strategy).__bases__
 
 
 class ReducesInPlace(ABC):

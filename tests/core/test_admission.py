@@ -43,10 +43,13 @@ REFUSED = {
     "odd.weight has no shape yet": lambda: with_odd(lambda _: nn.LazyLinear(4)),
     "weight is on the meta device": lambda: nn.Linear(4, 4, device="meta"),
     "odd shares its memory with weight": lambda: with_odd(lambda module: nn.Parameter(module.weight.T)),
+}
+FOLLOWED = {
     "weight shares its memory with odd": lambda: with_odd(lambda module: nn.Parameter(module.weight[:, 1], False)),
     "weight shares its memory with first_row": with_a_buffer_as_view,
     "odd is a view of the trained parameter weight": lambda: with_odd(lambda module: module.weight.T),
 }
+"""These are refused only where weights cannot stay in their memory, as in a simulation."""
 ADMITTED = {
     "a tied parameter": lambda: with_odd(lambda module: module.weight),
     "a plain subclass": lambda: with_odd(lambda _: Tagged(torch.ones(4))),
@@ -71,6 +74,24 @@ def attached(module):
 def test_anything_else_is_refused_by_name(words, door):
     with pytest.raises(UserError, match=words):
         door(REFUSED[words]())
+
+
+@pytest.mark.parametrize("words", FOLLOWED)
+def test_a_view_that_the_module_keeps_follows_the_weights_and_a_simulation_refuses_it(words):
+    with pytest.raises(UserError, match=words):
+        Replicas(FOLLOWED[words](), 2)
+    views = []
+    for attaches in (False, True):
+        torch.manual_seed(0)
+        module = FOLLOWED[words]()
+        optimizer = torch.optim.SGD(module.parameters(), lr=0.5)
+        exchange = attaches and disttrain.attach(module, optimizer, "co2")
+        module(torch.ones(4)).sum().backward()
+        optimizer.step()
+        if exchange:
+            exchange.finish()
+        views.append(module.first_row if hasattr(module, "first_row") else module.odd)
+    assert torch.equal(*views)
 
 
 @pytest.mark.parametrize("case", ADMITTED)
@@ -101,9 +122,9 @@ def test_a_parameter_that_is_unfrozen_later_is_checked_then():
     module.weight.requires_grad_(False)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.5)
     disttrain.attach(module, optimizer, "co2")
-    module.weight.requires_grad_(True)
+    module.requires_grad_(True)
     module(torch.ones(4)).sum().backward()
-    with pytest.raises(UserError, match="weight shares its memory with odd"):
+    with pytest.raises(UserError, match="shares its memory with"):
         optimizer.step()
 
 

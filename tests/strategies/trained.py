@@ -7,7 +7,7 @@ import torch
 
 from disttrain.driver.attachment import attach
 from disttrain.training.checkpoint.state import TrainingState
-from tests.parity import build_model, loss
+from tests.parity import build_model, loss, result_of, vector_of
 
 every_size = pytest.mark.parametrize("size", [3, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 4, 5))])
 """Numbers of workers for ``parity``: more than two, and not a power of two, shows most."""
@@ -22,6 +22,7 @@ class Trained:
         attached = attach(self.module, self.strategy, world)
         self.model, self.optimizer = attached.model, torch.optim.AdamW(self.module.parameters(), lr=0.02)
         attached.follow(self.optimizer)
+        self.module = attached.module
         self.state = TrainingState(attached, world.rank)
 
     def train(self, first, last):
@@ -34,7 +35,7 @@ class Trained:
 
     def everything(self):
         """Live parameters, and the result."""
-        return self.strategy.x.clone(), self.strategy.finish().clone()
+        return vector_of(self.module, self.strategy), result_of(self.module, self.strategy)
 
 
 def not_resumed_alike(world, configs, steps, stops):

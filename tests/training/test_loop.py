@@ -164,7 +164,8 @@ def diverging(config, directory):
 
         def prepare_and_poison(module, **options):
             prepared = prepare(module, **options)
-            session.strategy.x.fill_(float("nan"))
+            for parameter in module.parameters():
+                parameter.data.fill_(float("nan"))
             return prepared
 
         session.prepare = prepare_and_poison
