@@ -158,6 +158,18 @@ def test_a_read_says_that_all_is_finite_whichever_way_round_it_is_asked():
     assert on_the_machine(read) == ([True, True, True, False, False], 4.0)
 
 
+def test_a_small_table_from_the_host_keeps_its_entries_in_an_all_reduce():
+    def run():
+        dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=4)
+        flags = torch.tensor([[0, 1], [2, 0]], device="cuda")
+        dist.all_reduce(flags, dist.ReduceOp.MAX)
+        largest = flags.tolist()
+        dist.all_reduce(flags)
+        return largest, flags.tolist()
+
+    assert on_the_machine(run) == ([[0, 1], [2, 0]], [[0, 4], [8, 0]])
+
+
 def test_a_future_passes_on_the_wait_for_nccl_through_its_callback():
     def run():
         dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=4)

@@ -157,7 +157,11 @@ class Group(dist.ProcessGroup):
         with _unrecorded():
             if has_no_values(result):
                 value = value_of(own)
-                memory_of(result).contents.write(result, DATA if value is DATA else value * factor)
+                contents = memory_of(result).contents
+                exact = contents.exact if own is result and own.nbytes == own.untyped_storage().nbytes() else None
+                contents.write(result, DATA if value is DATA else value * factor)
+                if exact is not None:  # such as a table of flags, on which the workers agree
+                    contents.exact = (exact * factor).to(exact.dtype)
             else:
                 result.copy_(own.reshape(-1)[: result.numel()].view(result.shape) * factor)
 
