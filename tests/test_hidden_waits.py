@@ -40,7 +40,7 @@ ALLOWED = {
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host
     "strategies/local_updates/period_fitting.py tolist": 2,  # of tensors on the host
     "strategies/gossip/communication.py cpu": 1,  # a trigger decides on the host whether to send
-    "strategies/gossip/peers.py tolist": 2,  # of a topology, which is on the host
+    "worlds/peers.py tolist": 2,  # of a topology, which is on the host
     "strategies/one_byte.py cpu": 1,  # the step's one wait
     "strategies/one_byte.py tolist": 1,  # of a tensor on the host
     "training/script/batches.py tolist": 1,  # of indices on the host
