@@ -91,7 +91,7 @@ def on_the_machine(act):
 
     def run():
         machine.install(Cluster(hosts=2, gpus=2))
-        RECORDER.begin_step(0, keeps_entries=True)
+        RECORDER.begin_step(0)
         return act()
 
     result = pickle.loads(in_a_fork(run))

@@ -4,10 +4,12 @@
     python -m simulations.benchmarks.gpu_step times                the modelled steps, with their limit and torch's
     python -m simulations.benchmarks.gpu_step counts --hosts 8     launches, reads and bytes
     python -m simulations.benchmarks.gpu_step memory --gpus 1      the peak above DDP's, for Llama-1B
+    python -m simulations.benchmarks.gpu_step reserved             reserved memory and communicators, beside torch's
     python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
     python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
     python -m simulations.benchmarks.gpu_step picture              draws quantized beside torch, for the README
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
+    python -m simulations.benchmarks.gpu_step tiny --strategy co2 --sanitize
     python -m simulations.benchmarks.gpu_step times --commit 3c59eab
 
 The method, and what is not modelled, stand in simulations/benchmarks/README.md.
@@ -24,15 +26,15 @@ from typing import Any
 import yaml
 
 from simulations.benchmarks.gpu_step import picture, tables
+from simulations.benchmarks.gpu_step.cards import CARDS
 from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, Case
-from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure
-from simulations.benchmarks.gpu_step.costs import COSTS
+from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure, sanitize
 from simulations.benchmarks.gpu_step.results import Result
 from simulations.benchmarks.gpu_step.shapes import MODELS
 from simulations.shared.places import RESULTS, ROOT
 from tests.history import HistoryError, extract
 
-TABLES = ("times", "counts", "memory", "rounds", "pcie")
+TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie")
 PICTURE = RESULTS / "gpu_step.png"
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
@@ -62,12 +64,14 @@ def new_parser() -> argparse.ArgumentParser:
     )
     add, settings = parser.add_argument, {"type": setting, "nargs": "+", "action": "extend", "metavar": "NAME=VALUE"}
     add("what", nargs="?", choices=[*TABLES, "picture", *MODELS], help="a table, the picture, or the model of a single case")
-    add("--hosts", type=int, nargs="+", help="default: 2 and 8 for a table, but 2 and 64 for counts; otherwise 2")
+    add("--hosts", type=int, nargs="+", help="default: 2 and 8 for a table, but 2 and 64 for counts; 2 for reserved and all else")
     add("--gpus", type=int, default=8, help="in each host")
     add("--links", type=int, nargs="*", default=LINKS, choices=LINKS, help="in Gbit/s")
-    add("--pcie", type=float, metavar="GB/S", help="nccl's bus bandwidth inside a host; default: that of NVLink")
+    add("--card", choices=CARDS, help="the GPU, with its usual bus; default: H100, but for pcie the cards without NVLink")
+    add("--pcie", type=float, metavar="GB/S", help="nccl's bus bandwidth inside a host; default: the card's")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
+    add("--sanitize", action="store_true", help="looks for races between the streams of a single case")
     add("--strategy", default="econtrol", help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}")
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
@@ -78,6 +82,7 @@ def new_parser() -> argparse.ArgumentParser:
     add("--find-unused-parameters", action="store_true")
     add("--bucket-cap-mb", type=float, help="of the script's DDP")
     add("--product-builds-ddp", action="store_true", help="as under a config; by default the script builds it, and attaches")
+    add("--without-driver", action="store_true", help="only hooks the strategy into backward, as comm_hook does")
     add(
         "--launch-order",
         action=argparse.BooleanOptionalAction,
@@ -93,6 +98,7 @@ def new_parser() -> argparse.ArgumentParser:
 def case_of(options: argparse.Namespace, model: str, sharded: bool, hosts: int) -> Case:
     given = {field.name: getattr(options, field.name, None) for field in fields(Case)}
     given |= {"settings": dict(options.settings), "optimizer_settings": dict(options.optimizer_settings)}
+    given["card"] = options.card or Case.card
     if sharded and options.what not in MODELS:  # these are for a table's whole models
         given |= {"bucket_cap_mb": None, "product_builds_ddp": False}
     return Case(**(given | {"model": model, "sharded": sharded, "hosts": hosts}))
@@ -113,6 +119,8 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
             result = measured(case_of(options, options.what, options.sharded, hosts), options.links, checkout)
             yield from tables.summary(result)
             yield from tables.explanation(result) if options.explain else ()
+            if options.sanitize:
+                yield tables.races_table(sanitize(result.case, checkout=checkout))
     if options.what in (None, "times"):
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2, 8]]
         yield tables.times_table([tuple(measured(each, options.links, checkout) for each in compared(case)) for case in cases])
@@ -122,16 +130,20 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
     if options.what == "memory":
         cases = [case_of(options, "llama-1b", False, hosts) for hosts in options.hosts or [2, 8]]
         yield tables.memory_table([[measured(each, (), checkout) for each in weighed(case)] for case in cases])
+    if options.what == "reserved":
+        cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
+        pairs = [
+            (measured(case, options.links, checkout), measured(torch_alone(case), options.links, checkout)) for case in cases
+        ]
+        yield tables.reserved_table(pairs)
     if options.what == "rounds":
         rows = [
             in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
         ]
         yield tables.rounds_table([row for each in rows for row in each])
     if options.what == "pcie":
-        yield tables.pcie_table(list(on_pcie(case_of(options, "llama-1b", False, 1), checkout)))
+        yield tables.pcie_table(list(on_pcie(case_of(options, "llama-1b", False, 1), options.card, checkout)))
     if options.what == "picture":
-        if not options.links:
-            raise ValueError("the picture needs at least one link: give --links a value, or leave it out")
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
         picture.draw([pictured(case, options.links, checkout) for case in cases]).savefig(PICTURE, dpi=110)
         yield f"wrote {PICTURE}"
@@ -139,15 +151,17 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
 
 def pictured(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result]:
     """Returns the results of ``quantized`` and of torch alone."""
-    ours, _, by_torch = compared(replace(case, strategy="quantized", settings={}))
-    return measured(ours, links, checkout), measured(by_torch, links, checkout)
+    ours = replace(case, strategy="quantized", settings={})
+    return measured(ours, links, checkout), measured(torch_alone(case), links, checkout)
 
 
-def on_pcie(case: Case, checkout: Path) -> Iterator[list[Result]]:
-    """Yields the results of each strategy, one for each speed of the bus. On one host, any link to others will do."""
-    speeds = [case.pcie] if case.pcie else [each / 1e9 for each in COSTS.PCIE_BUS_BYTES_PER_SECOND]
+def on_pcie(case: Case, card: str | None, checkout: Path) -> Iterator[list[Result]]:
+    """Yields the results of each strategy, on that ``card`` or on each without NVLink. On one host, any link will do."""
+    cards = [card] if card else [name for name, each in CARDS.items() if each.bus_bytes_per_second]
+    if replace(case, card=cards[0]).bus is None:
+        raise ValueError(f"the {card} has NVLink: give --pcie too, or take another card")
     for name, own in ON_PCIE:
-        yield [measured(replace(case, strategy=name, settings=own, pcie=speed), LINKS[:1], checkout) for speed in speeds]
+        yield [measured(replace(case, strategy=name, settings=own, card=each), LINKS[:1], checkout) for each in cards]
 
 
 def in_rounds(case: Case, hosts: Iterable[int], checkout: Path) -> Iterator[tuple[Result, Result]]:
@@ -169,16 +183,22 @@ def weighed(case: Case) -> list[Case]:
 
 
 def compared(case: Case) -> tuple[Case, Case, Case]:
-    """Returns the case itself, the same with a delay, and torch alone with nccl's default order."""
-    by_torch = replace(case, strategy=TORCH, settings={}, product_builds_ddp=False, launch_order=None)
-    return case, replace(case, settings={**case.settings, "delay": 1}), by_torch
+    """Returns the case itself, the same with a delay, and torch alone."""
+    return case, replace(case, settings={**case.settings, "delay": 1}), torch_alone(case)
+
+
+def torch_alone(case: Case) -> Case:
+    """Returns the case's baseline, which has nccl's default order."""
+    return replace(case, strategy=TORCH, settings={}, product_builds_ddp=False, without_driver=False, launch_order=None)
 
 
 def main() -> None:
     parser = new_parser()
     options = parser.parse_args()
-    if options.what not in MODELS and (options.sharded or options.explain):
-        parser.error("--sharded and --explain are for a single case: name its model, such as llama-1b")
+    if options.what not in MODELS and (options.sharded or options.explain or options.sanitize):
+        parser.error("--sharded, --explain and --sanitize are for a single case: name its model, such as llama-1b")
+    if options.what in ("picture", "reserved") and not options.links:
+        parser.error(f"{options.what} needs at least one link: give --links a value, or leave it out")
     with tempfile.TemporaryDirectory() as scratch:
         try:
             checkout = extract(options.commit, Path(scratch, "checkout")) if options.commit else options.checkout

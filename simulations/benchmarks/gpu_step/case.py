@@ -1,9 +1,10 @@
 """Describes one training whose step is to be counted and modelled."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from simulations.benchmarks.gpu_step.cards import CARDS, slowdown_of
 from simulations.benchmarks.gpu_step.shapes import MODELS, Shapes
 
 TORCH = "torch"
@@ -11,7 +12,7 @@ TORCH = "torch"
 PLAIN_DDP = "torch-fp32"
 """In place of a strategy: torch's DDP, which averages in float32."""
 WARM_UP_STEPS = 2
-"""The steps that are not replayed. DDP lays out its buckets anew in the second."""
+"""The steps that are not steady. DDP lays out its buckets anew in the second."""
 
 
 @dataclass(frozen=True)
@@ -28,10 +29,12 @@ class Case:
         clips: whether the loop calls ``clip_grad_norm_`` before the optimizer's step.
         bucket_cap_mb: that of the script's DDP; None for torch's default.
         product_builds_ddp: whether the driver wraps the model in DDP, as it does for a config and for ``Run``.
+        without_driver: whether the strategy only hooks into backward, as ``comm_hook`` and the command ``attach`` let it.
         launch_order: whether nccl's kernels start in the order of their launches; None: if the product has set
             ``NCCL_LAUNCH_ORDER_IMPLICIT``.
         steps: all steps of the training, of which the last is reported; None for the fewest that make it a steady one.
-        pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for NVLink.
+        card: the GPU, by its name in ``CARDS``.
+        pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for the card's own.
     """
 
     model: str | Shapes = "tiny"
@@ -48,13 +51,17 @@ class Case:
     find_unused_parameters: bool = False
     bucket_cap_mb: float | None = None
     product_builds_ddp: bool = False
+    without_driver: bool = False
     launch_order: bool | None = None
     steps: int | None = None
     pcie: float | None = None
+    card: str = "H100"
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
             raise ValueError(f"there is no model {self.model}: take one of {', '.join(MODELS)}")
+        if self.card not in CARDS:
+            raise ValueError(f"there is no card {self.card}: take one of {', '.join(CARDS)}")
         for name in ("hosts", "gpus", "micro_batches"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
@@ -66,6 +73,8 @@ class Case:
             raise ValueError(f"a sharded model is in no DDP: take {TORCH} in place of {PLAIN_DDP}")
         if self.is_torch_alone and (self.settings or self.product_builds_ddp):
             raise ValueError("torch alone has no settings and no driver: remove them, or name a strategy")
+        if self.without_driver and (self.is_torch_alone or self.product_builds_ddp):
+            raise ValueError("without_driver needs a strategy, and the script's own DDP or FSDP")
         if self.sharded and (self.bucket_cap_mb is not None or self.product_builds_ddp):
             raise ValueError("a sharded model is in no DDP: remove bucket_cap_mb and product_builds_ddp")
         if self.product_builds_ddp and self.bucket_cap_mb is not None:
@@ -73,7 +82,15 @@ class Case:
 
     @property
     def shapes(self) -> Shapes:
-        return self.model if isinstance(self.model, Shapes) else MODELS[self.model]
+        """The model's shapes, with the time of its step on this card."""
+        shapes = self.model if isinstance(self.model, Shapes) else MODELS[self.model]
+        return replace(shapes, step_seconds=shapes.step_seconds * slowdown_of(CARDS[self.card]))
+
+    @property
+    def bus(self) -> float | None:
+        """nccl's bus bandwidth inside a host, in GB/s; None for NVLink."""
+        own = CARDS[self.card].bus_bytes_per_second
+        return self.pcie or (own and own / 1e9)
 
     @property
     def is_torch_alone(self) -> bool:
@@ -94,7 +111,7 @@ class Case:
 
     @property
     def _fewest_steps(self) -> int:
-        """A step is the time between two ends. With a delay, the first replayed step has no message to wait for.
+        """A step is the time between two ends. With a delay, the first step after the warm-up has no message to wait for.
 
         The second round is the first in which an exchange lands.
         """

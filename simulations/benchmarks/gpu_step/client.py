@@ -5,13 +5,14 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from simulations.benchmarks.gpu_step.case import Case
 from simulations.benchmarks.gpu_step.costs import COSTS
-from simulations.benchmarks.gpu_step.results import Result
+from simulations.benchmarks.gpu_step.results import Check, Result
 from simulations.shared.places import ROOT
 
 LINKS = tuple(COSTS.ETHERNET_BYTES_PER_SECOND)
@@ -28,14 +29,27 @@ def measure(case: Case, links: Iterable[int] = LINKS, checkout: Path | str = ROO
     The first call for a checkout starts a server, which takes some seconds to import torch. One thread at a time may call it.
     Raises a ValueError if the product refuses the case.
     """
-    links, checkout = tuple(links), Path(checkout).resolve()
+    links = tuple(links)
     if unknown := set(links) - set(LINKS):
         raise ValueError(f"there are no costs for a link of {unknown.pop()} Gbit/s: take some of {LINKS}")
+    return _ask(checkout, "run", case, links)
+
+
+def sanitize(case: Case, change: Callable[[], object] | None = None, checkout: Path | str = ROOT) -> Check:
+    """Trains a case as :func:`measure` does, and looks for races between its streams, from its set-up to its last step.
+
+    ``change`` runs first in the case's process, for example to plant a fault. Pickle must be able to find it by its name.
+    """
+    return _ask(checkout, "check", case, change)
+
+
+def _ask(checkout: Path | str, name: str, *arguments: Any) -> Any:
+    checkout = Path(checkout).resolve()
     if not (checkout / "disttrain/__init__.py").is_file():
         raise ValueError(f"{checkout} has no package disttrain: name the root of a checkout")
     server = _servers.pop(checkout, None) or _start(checkout)
     try:
-        pickle.dump((case, links), server.stdin)
+        pickle.dump((name, arguments), server.stdin)
         server.stdin.flush()
         answer = pickle.load(server.stdout)
     except (EOFError, BrokenPipeError):

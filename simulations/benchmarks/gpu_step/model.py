@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from simulations.benchmarks.gpu_step.costs import COSTS
+from simulations.benchmarks.gpu_step.machine.kernels import Cost, launch_kernel
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.tensors import with_data
 from simulations.benchmarks.gpu_step.shapes import Shapes
-from simulations.benchmarks.gpu_step.trace import Kind
 
 FORWARD_LAUNCHES, BACKWARD_LAUNCHES = 5, 10
 """For each layer, with the activations around it. An assumption."""
@@ -20,24 +20,28 @@ ADAMW_BYTES = 28
 """For each parameter, a fused AdamW reads four numbers in float32, and writes three."""
 
 
-def _compute(name: str, seconds: float, launches: int) -> None:
+def _compute(name: str, seconds: float, launches: int, read: list[Tensor], written: list[Tensor]) -> None:
     RECORDER.work(launches * COSTS.OPERATION_SECONDS)
-    RECORDER.launch(Kind.KERNEL, name, launches, resource="gpu", seconds=seconds)
+    launch_kernel(name, Cost(launches, 0, seconds), read, written)
 
 
 class _Computes(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, x: Tensor, weight: Tensor, layer: "Layer") -> Tensor:
-        context.layer, context.dtype = layer, weight.dtype
-        _compute("forward", layer.forward_seconds, FORWARD_LAUNCHES)
-        return torch.empty_like(x)
+        context.layer = layer
+        context.weight = weight
+        output = torch.empty_like(x)
+        _compute("forward", layer.forward_seconds, FORWARD_LAUNCHES, [x, weight], [output])
+        return output
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None]:
-        _compute("backward", context.layer.backward_seconds, BACKWARD_LAUNCHES)
-        if not context.needs_input_grad[1]:
-            return gradient, None, None
-        return gradient, with_data(gradient.new_empty(context.layer.shape, dtype=context.dtype)), None
+        of_the_weight = None
+        if context.needs_input_grad[1]:
+            of_the_weight = with_data(gradient.new_empty(context.layer.shape, dtype=context.weight.dtype))
+        written = [] if of_the_weight is None else [of_the_weight]
+        _compute("backward", context.layer.backward_seconds, BACKWARD_LAUNCHES, [gradient, context.weight], written)
+        return gradient, of_the_weight, None
 
 
 class _Timed:

@@ -12,7 +12,8 @@ from simulations.benchmarks.gpu_step.tables import name_of
 def draw(pairs: Sequence[tuple[Result, Result]]) -> Figure:
     """Each pair has the results of a strategy and of torch alone, and gets a panel."""
     figure = Figure(figsize=(4.4 * len(pairs), 3.8), layout="constrained")
-    figure.suptitle("Modelled, not measured: a step on H100s, with nccl over Ethernet", fontweight="bold")
+    card = pairs[0][0].case.card
+    figure.suptitle(f"Modelled, not measured: a step on {card}s, with nccl over Ethernet", fontweight="bold")
     (panels,) = figure.subplots(1, len(pairs), squeeze=False)
     for axes, (ours, by_torch) in zip(panels, pairs, strict=True):
         _draw_panel(axes, ours, by_torch)

@@ -5,10 +5,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from simulations.benchmarks.gpu_step.case import Case
+from simulations.benchmarks.gpu_step.case import WARM_UP_STEPS, Case
 from simulations.benchmarks.gpu_step.costs import COSTS
+from simulations.benchmarks.gpu_step.memory import allocated_bytes, reserved_bytes
+from simulations.benchmarks.gpu_step.sanitizer import Race
 from simulations.benchmarks.gpu_step.timeline import Timeline
-from simulations.benchmarks.gpu_step.trace import COMPUTE, LOOP, Entry, Kind
+from simulations.benchmarks.gpu_step.trace import COMPUTE, LOOP, OWN_GPU, Communicator, Entry, Kind, Trace
 
 END_OF_A_STEP = "end of a step"
 """The name of the mark with which the loop ends each step, on the model's stream."""
@@ -49,6 +51,7 @@ class Counts:
         memory_bytes: by owner, what kernels read and write. The model's stand-in counts none.
         host_bytes: what is copied from the GPU to the host's memory, and back.
         message_bytes: what this GPU sends inside its host, and what the whole host sends to others.
+        unaligned_messages: those by nccl in which a rank's part is not aligned to 16 bytes. ``unaligned_bytes`` has their bytes.
         by_place: the exchange's work by line of the product.
         by_operation: the same by torch's operation.
     """
@@ -59,6 +62,8 @@ class Counts:
     host_bytes: int
     messages: Counter[Route]
     message_bytes: Counter[Route]
+    unaligned_messages: Counter[Route]
+    unaligned_bytes: Counter[Route]
     by_place: dict[str, Work]
     by_operation: dict[str, Work]
 
@@ -100,39 +105,91 @@ class Times:
 
 
 @dataclass(frozen=True)
+class Memory:
+    """The most bytes that the GPU has held, without activations.
+
+    Attributes:
+        parameters: the trained ones that the GPU holds: all of a whole model, or its shards.
+        allocated: by tensors, in the last step.
+        reserved: by the link's Gbit/s and by stream, the segments of torch's caching allocator after the warm-up.
+    """
+
+    parameters: float
+    allocated: int
+    reserved: dict[int, Counter[str]]
+
+    @property
+    def allocated_per_parameter(self) -> float:
+        return self.allocated / self.parameters
+
+    def reserved_per_parameter(self, link: int) -> float:
+        return self.reserved[link].total() / self.parameters
+
+
+@dataclass(frozen=True)
 class Result:
     """The ``counts`` of a case's last step, and its ``times`` by the link's Gbit/s.
 
     Attributes:
+        communicators: all that nccl has connected in the training, each with its messages in the last step.
+        devices: by thread, the GPUs that it has touched in the training, each with the place where it first did.
         is_steady: whether the step before had as many launches.
         launch_order: whether the times are with nccl's implicit order of launches.
         notes: what the product has logged, and the instrument's own remarks.
-        peak_bytes: for each trained parameter of a whole model, the most that the GPU has held in that step, without activations.
     """
 
     case: Case
     counts: Counts
     times: dict[int, Times]
+    memory: Memory
+    communicators: dict[Communicator, int]
+    devices: dict[str, dict[int, str]]
     is_steady: bool
     launch_order: bool
     notes: list[str]
-    peak_bytes: float
+
+    @property
+    def own_communicators(self) -> list[Communicator]:
+        """Those of the process groups that the product has made, destroyed ones too."""
+        return [each for each in self.communicators if each.is_ours]
+
+    @property
+    def threads_on_other_gpus(self) -> list[str]:
+        return [thread for thread, touched in self.devices.items() if touched.keys() - {OWN_GPU}]
 
 
-def result_of(
-    case: Case, entries: Sequence[Entry], links: Iterable[int], launch_order: bool, notes: list[str], peak_bytes: float
-) -> Result:
+class Check(NamedTuple):
+    """The sanitizer's ``races``, each with how often it has come, and the ``places`` whose accesses it has checked."""
+
+    races: Counter[Race]
+    places: set[str]
+
+
+def result_of(case: Case, trace: Trace, links: Iterable[int], launch_order: bool, notes: list[str], parameters: float) -> Result:
+    entries = trace.entries
     first = case.num_steps - case.period
     last = [entry for entry in entries if entry.step >= first]
     counts = _counts(case, last)
     launches_before = sum(entry.launches for entry in entries if first - case.period <= entry.step < first)
-    times = {link: _times(entries, last, COSTS.ETHERNET_BYTES_PER_SECOND[link], launch_order, case.period) for link in links}
-    return Result(case, counts, times, launches_before == counts.launches.total(), launch_order, notes, peak_bytes)
+    times = {}
+    reserved = {}
+    for link in links:
+        bytes_per_second = COSTS.ETHERNET_BYTES_PER_SECOND[link]
+        timeline = Timeline(entries, bytes_per_second, launch_order)
+        times[link] = _times(timeline, entries, last, bytes_per_second, case.period)
+        reserved[link] = reserved_bytes(trace, timeline, WARM_UP_STEPS)
+    memory = Memory(parameters, allocated_bytes(trace, first), reserved)
+    messages = Counter(entry.communicator for entry in last)
+    communicators = {each: messages[each] for each in trace.communicators}
+    is_steady = launches_before == counts.launches.total()
+    return Result(case, counts, times, memory, communicators, trace.devices, is_steady, launch_order, notes)
 
 
 def _counts(case: Case, step: Sequence[Entry]) -> Counts:
     launches, memory_bytes = Counter[str](), Counter[str]()
     messages, message_bytes = Counter[Route](), Counter[Route]()
+    unaligned_messages = Counter[Route]()
+    unaligned_bytes = Counter[Route]()
     for entry in step:
         launches[entry.owner] += entry.launches
         if entry.kind is Kind.KERNEL:
@@ -141,11 +198,15 @@ def _counts(case: Case, step: Sequence[Entry]) -> Counts:
             route = Route(entry.owner, entry.transport, entry.resource == "ethernet")
             messages[route] += 1
             message_bytes[route] += entry.num_bytes
+            if not entry.is_aligned:
+                unaligned_messages[route] += 1
+                unaligned_bytes[route] += entry.num_bytes
     reads = [_read(case, entry) for entry in step if entry.kind is Kind.READ]
     host_bytes = sum(entry.num_bytes for entry in step if entry.kind is Kind.COPY)
     exchange = [entry for entry in step if entry.owner == "exchange"]
     by_place, by_operation = _work_by("place", exchange), _work_by("name", exchange)
-    return Counts(+launches, +memory_bytes, reads, host_bytes, messages, message_bytes, by_place, by_operation)
+    of_messages = (messages, message_bytes, unaligned_messages, unaligned_bytes)
+    return Counts(+launches, +memory_bytes, reads, host_bytes, *of_messages, by_place, by_operation)
 
 
 def _read(case: Case, entry: Entry) -> Read:
@@ -171,8 +232,7 @@ def _work(entries: Sequence[Entry]) -> Work:
     )
 
 
-def _times(entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, launch_order: bool, period: int) -> Times:
-    timeline = Timeline(entries, bytes_per_second, launch_order)
+def _times(timeline: Timeline, entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, period: int) -> Times:
     ends = [timeline.ends[entry] for entry in entries if entry.name == END_OF_A_STEP]
     start, end = ends[-1 - period], ends[-1]
     gpu_seconds = {owner: work.gpu_seconds for owner, work in _work_by("owner", step).items()}

@@ -1,6 +1,7 @@
 """Imports torch and the product once, and forks a process for each case. `client.py` starts it with the product's checkout.
 
-Cases come pickled on stdin. Each gets its result on stdout, or its error.
+Requests come pickled on stdin: the name of a function in `training.py`, and its arguments. Each gets its result on stdout, or its
+error.
 """
 
 import gc
@@ -65,7 +66,8 @@ def serve(checkout: str) -> None:
     import_product(checkout)
     for name in PRELOADED:
         import_module(name)
-    run = import_module("simulations.benchmarks.gpu_step.training").run
+    training = import_module("simulations.benchmarks.gpu_step.training")
     while sys.stdin.buffer.peek(1):
-        answers.write(in_a_fork(run, *pickle.load(sys.stdin.buffer)))
+        name, arguments = pickle.load(sys.stdin.buffer)
+        answers.write(in_a_fork(getattr(training, name), *arguments))
         answers.flush()

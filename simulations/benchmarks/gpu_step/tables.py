@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from simulations.benchmarks.gpu_step.case import Case
-from simulations.benchmarks.gpu_step.results import Counts, Result, Times, Work
+from simulations.benchmarks.gpu_step.results import Check, Counts, Result, Times, Work
+from simulations.benchmarks.gpu_step.trace import OWN_GPU
 from simulations.shared.tables import markdown
 
 MOST_ROWS = 25
@@ -52,15 +53,36 @@ def memory_table(columns: Sequence[Sequence[Result]]) -> str:
     """Each column begins with DDP's result. The cells have the bytes for each parameter above its peak."""
     lines = []
     for results in list(zip(*columns, strict=True))[1:]:
-        above = [result.peak_bytes - column[0].peak_bytes for result, column in zip(results, columns, strict=True)]
+        above = [_allocated_above(result, column[0]) for result, column in zip(results, columns, strict=True)]
         lines.append([_strategy(results[0].case), *(f"{each:.1f}" for each in above)])
     return markdown(["strategy", *(_gpus(column[0].case) for column in columns)], lines)
 
 
+def _allocated_above(result: Result, baseline: Result) -> float:
+    return result.memory.allocated_per_parameter - baseline.memory.allocated_per_parameter
+
+
+def reserved_table(rows: Sequence[tuple[Result, Result]]) -> str:
+    """Each row has the results of a strategy and of torch alone. Memory is in bytes for each parameter that a GPU holds."""
+    heads = ["model", "GPUs", "Gbit/s", "reserved (torch's)", "above torch's", "allocated above torch's"]
+    heads += ["modelled step, s (torch's)", "own communicators", "all (torch's)"]
+    lines = []
+    for ours, by_torch in rows:
+        for link in ours.times:
+            reserved = ours.memory.reserved_per_parameter(link)
+            torchs = by_torch.memory.reserved_per_parameter(link)
+            line = [name_of(ours.case), _gpus(ours.case), str(link), f"{reserved:.2f} ({torchs:.2f})", f"{reserved - torchs:.2f}"]
+            line.append(f"{_allocated_above(ours, by_torch):.2f}")
+            line.append(f"{ours.times[link].step_seconds:.3f} ({by_torch.times[link].step_seconds:.3f})")
+            line += [str(len(ours.own_communicators)), f"{len(ours.communicators)} ({len(by_torch.communicators)})"]
+            lines.append(line)
+    return markdown(heads, lines)
+
+
 def pcie_table(rows: Sequence[Sequence[Result]]) -> str:
-    """Each row has the results of one strategy on one host, for several speeds of its bus."""
+    """Each row has the results of one strategy on one host, for several cards with their buses."""
     heads = ["strategy", "sent by each GPU, MB", "launches of the exchange", "its memory traffic, GB"]
-    heads += [f"modelled step at {result.case.pcie:g} GB/s, s" for result in rows[0]]
+    heads += [f"modelled step on {result.case.card} at {result.case.bus:g} GB/s, s" for result in rows[0]]
     lines = []
     for results in rows:
         counts = results[0].counts
@@ -93,10 +115,24 @@ def summary(result: Result) -> Iterator[str]:
         link: (each.step_seconds, each.limit_seconds, each.ratio, each.link_seconds) for link, each in result.times.items()
     }
     yield markdown(heads, [[str(link), *(f"{number:.3f}" for number in line)] for link, line in numbers.items()])
+    memory = result.memory
+    heads = ["allocated, GB", *(f"reserved at {link} Gbit/s" for link in memory.reserved)]
+    line = [f"{each / 1e9:.2f}" for each in (memory.allocated, *(by_stream.total() for by_stream in memory.reserved.values()))]
+    heads += ["communicators", "own ones", "unaligned messages", "their MB", "threads on other GPUs"]
+    numbers = [len(result.communicators), len(result.own_communicators), result.counts.unaligned_messages.total()]
+    numbers += [result.counts.unaligned_bytes.total() / 1e6, len(result.threads_on_other_gpus)]
+    yield markdown(heads, [[*line, *(f"{number:,.0f}" for number in numbers)]])
+
+
+def races_table(check: Check) -> str:
+    if not check.races:
+        return "The sanitizer has found no race."
+    lines = [[str(race.second), str(race.first), str(number)] for race, number in check.races.most_common(MOST_ROWS)]
+    return markdown(["access", "does not wait for", "number"], lines)
 
 
 def explanation(result: Result) -> Iterator[str]:
-    """Yields the tables that say where a case's launches and time go."""
+    """Yields the tables that say where a case's launches, memory and time go."""
     counts = result.counts
     lines = [
         [owner, f"{number:,}", f"{counts.memory_bytes[owner] / 1e9:,.1f}"] for owner, number in counts.launches.most_common()
@@ -105,20 +141,56 @@ def explanation(result: Result) -> Iterator[str]:
     yield _work_table("the exchange, by function", _by_function(counts.by_place))
     yield _work_table("by line", counts.by_place)
     yield _work_table("by operation", counts.by_operation)
-    lines = [
-        [route.owner, route.transport, _yes(route.between_hosts), f"{number:,}", f"{counts.message_bytes[route] / 1e6:,.1f}"]
-        for route, number in counts.messages.items()
-    ]
-    yield markdown(["messages of", "by", "between hosts", "number", "MB"], lines)
+    yield _messages_table(counts)
+    yield _communicators_table(result)
+    yield _devices_table(result.devices)
     lines = [
         [read.place, read.what, read.phase, str(number), _yes(read.waits_for_link), _yes(read.is_early)]
         for read, number in Counter(counts.reads).items()
     ]
     yield markdown(["read at", "what", "phase", "number", "waits for this step's link", "early"], lines)
     if result.times:
+        yield _streams_table(result.memory.reserved)
         yield _seconds_table(result.times)
     yield f"nccl's implicit order of launches is {'on' if result.launch_order else 'off'}."
     yield from result.notes
+
+
+def _messages_table(counts: Counts) -> str:
+    lines = []
+    for route, number in counts.messages.items():
+        line = [
+            route.owner,
+            route.transport,
+            _yes(route.between_hosts),
+            f"{number:,}",
+            f"{counts.message_bytes[route] / 1e6:,.1f}",
+        ]
+        lines.append([*line, f"{counts.unaligned_messages[route]:,}", f"{counts.unaligned_bytes[route] / 1e6:,.1f}"])
+    return markdown(["messages of", "by", "between hosts", "number", "MB", "unaligned", "their MB"], lines)
+
+
+def _communicators_table(result: Result) -> str:
+    lines = [
+        [each.place, str(each.size), _yes(each.is_ours), _yes(each.is_destroyed), str(messages)]
+        for each, messages in result.communicators.items()
+    ]
+    return markdown(["communicator connected at", "GPUs", "own", "destroyed", "messages in the step"], lines)
+
+
+def _devices_table(devices: Mapping[str, Mapping[int, str]]) -> str:
+    lines = [
+        [thread, "its own" if gpu == OWN_GPU else f"another, cuda:{gpu}", place]
+        for thread, touched in devices.items()
+        for gpu, place in touched.items()
+    ]
+    return markdown(["thread", "touches the GPU", "first at"], lines)
+
+
+def _streams_table(by_link: Mapping[int, Counter[str]]) -> str:
+    streams = sum(by_link.values(), Counter[str]()).most_common(MOST_ROWS)
+    lines = [[stream, *(f"{reserved[stream] / 1e9:.2f}" for reserved in by_link.values())] for stream, _ in streams]
+    return markdown(["reserved GB of the stream", *(f"{link} Gbit/s" for link in by_link)], lines)
 
 
 def _yes(is_true: bool) -> str:

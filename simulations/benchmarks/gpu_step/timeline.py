@@ -61,12 +61,14 @@ class Timeline:
     started. That is ``NCCL_LAUNCH_ORDER_IMPLICIT=1`` from CUDA 12.3 on, by ``getImplicitOrder`` in nccl's ``src/enqueue.cc``.
 
     Attributes:
+        left: when each entry's thread has gone on.
         stopped: for the entries at which a thread has stood still, for how long.
     """
 
     def __init__(self, entries: Sequence[Entry], bytes_per_second: float, launch_order: bool = False) -> None:
         self.starts: dict[Entry, float] = {}
         self.ends: dict[Entry, float] = {}
+        self.left: dict[Entry, float] = {}
         self.stopped: dict[Entry, float] = {}
         self._bytes_per_second = bytes_per_second
         self._now = 0.0
@@ -131,6 +133,7 @@ class Timeline:
         self._meet_a_condition(entry)
 
     def _leave(self, entry: Entry) -> None:
+        self.left[entry] = self._now
         if (seconds := self._now - self._reached.pop(entry)) > 0:
             self.stopped[entry] = seconds
         self._go_on(entry.thread)

@@ -2,8 +2,8 @@
 
 import logging
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from importlib.util import find_spec
 from logging.handlers import BufferingHandler
 from typing import Any
@@ -20,38 +20,55 @@ from torch.optim import Optimizer
 import disttrain
 from disttrain.optim import optimizers
 from simulations.benchmarks.gpu_step import model as stand_in
-from simulations.benchmarks.gpu_step.case import TORCH, WARM_UP_STEPS, Case
+from simulations.benchmarks.gpu_step.cards import CARDS, scale_the_costs
+from simulations.benchmarks.gpu_step.case import TORCH, Case
 from simulations.benchmarks.gpu_step.machine import install
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.routes import Cluster
-from simulations.benchmarks.gpu_step.machine.tensors import USAGE
 from simulations.benchmarks.gpu_step.machine.threads import await_idle_threads
-from simulations.benchmarks.gpu_step.results import END_OF_A_STEP, Result, result_of
-from simulations.benchmarks.gpu_step.trace import Kind
+from simulations.benchmarks.gpu_step.results import END_OF_A_STEP, Check, Result, result_of
+from simulations.benchmarks.gpu_step.sanitizer import races_in
+from simulations.benchmarks.gpu_step.trace import OWN_GPU, Kind, Trace
 
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+_HOOKS = ExitStack()
+"""Keeps the hooks of a strategy without a driver alive until the process ends."""
 
 
 def run(case: Case, links: Iterable[int]) -> Result:
     log = BufferingHandler(capacity=10**6)
     logging.getLogger("disttrain").handlers[:] = [log]
     logging.getLogger("disttrain").setLevel(logging.INFO)
+    trace, parameters = train(case)
+    launch_order = os.environ.get(LAUNCH_ORDER) == "1" if case.launch_order is None else case.launch_order
+    notes = [record.getMessage() for record in log.buffer]
+    return result_of(case, trace, links, launch_order, notes, parameters)
+
+
+def check(case: Case, change: Callable[[], object] | None) -> Check:
+    logging.getLogger("disttrain").handlers[:] = [logging.NullHandler()]
+    if change is not None:
+        change()
+    trace, _ = train(case)
+    return Check(races_in(trace), {entry.place for entry in trace.entries if entry.reads or entry.writes})
+
+
+def train(case: Case) -> tuple[Trace, float]:
+    """Returns the trace, and the number of trained parameters that the GPU holds."""
+    scale_the_costs(CARDS[case.card])
     all_send_by_gloo = find_spec("disttrain.worlds.host_world") is not None
-    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.pcie))
+    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus))
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)
     RECORDER.is_delayed = case.is_delayed
     for step in range(case.num_steps):
-        RECORDER.begin_step(step, keeps_entries=step >= WARM_UP_STEPS)
-        USAGE.peak = USAGE.now
+        RECORDER.begin_step(step)
         _step(case, model, optimizer, scaler)
         await_idle_threads()
     _check_the_last_step(case)
-    launch_order = os.environ.get(LAUNCH_ORDER) == "1" if case.launch_order is None else case.launch_order
-    notes = [record.getMessage() for record in log.buffer]
     trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    return result_of(case, RECORDER.entries, links, launch_order, notes, USAGE.peak / trained)
+    return RECORDER.snapshot(), trained / (case.gpus if case.sharded else 1)
 
 
 def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optimizer]:
@@ -65,7 +82,9 @@ def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optim
     if case.product_builds_ddp:
         return _in_the_drivers_ddp(module, optimizer, case.strategy, settings, scaler), optimizer
     model = module if case.sharded else _in_ddp(module, case)
-    if not case.is_torch_alone:
+    if case.without_driver:
+        _hook_into(model, case.strategy, settings, scaler if case.scaler else None)
+    elif not case.is_torch_alone:
         disttrain.attach(model, optimizer, case.strategy, scaler=scaler if case.scaler else None, **settings)
     elif not case.sharded:  # without a hook, DDP would wait for its all-reduce in C++, where the machine does not see it
         model.register_comm_hook(None, bf16_compress_hook if case.strategy == TORCH else allreduce_hook)
@@ -82,7 +101,7 @@ def _shard(module: nn.Module, case: Case) -> None:
 def _in_ddp(module: nn.Module, case: Case) -> DistributedDataParallel:
     return DistributedDataParallel(
         module,
-        device_ids=[0],
+        device_ids=[OWN_GPU],
         init_sync=False,
         bucket_cap_mb=case.bucket_cap_mb,
         find_unused_parameters=case.find_unused_parameters,
@@ -104,6 +123,17 @@ def _in_the_drivers_ddp(
     attached = attach(module, chosen(strategy, settings).build(), world, scaler=scaler)
     attached.follow(optimizer)
     return attached.model
+
+
+def _hook_into(model: nn.Module, strategy: str, settings: dict[str, Any], scaler: torch.amp.GradScaler | None) -> None:
+    """For FSDP, only the command ``attach`` has this way, so it needs the product's inner names."""
+    if isinstance(model, DistributedDataParallel):
+        model.register_comm_hook(disttrain.CommHookState(model, strategy, scaler=scaler, **settings), disttrain.comm_hook)
+        return
+    from disttrain.integrations.choice import chosen
+    from disttrain.tools.programs.sharded_hook import hook_into_shards
+
+    hook_into_shards(model, chosen(strategy, settings), _HOOKS)
 
 
 def _optimizer(module: nn.Module, case: Case) -> Optimizer:

@@ -6,11 +6,11 @@ import torch
 from torch import Tensor
 
 from simulations.benchmarks.gpu_step.costs import COSTS
+from simulations.benchmarks.gpu_step.machine.devices import CUDA
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
-from simulations.benchmarks.gpu_step.machine.tensors import CPU, META, Memory, allocate, has_no_values, memory_of
+from simulations.benchmarks.gpu_step.machine.tensors import CPU, META, Memory, allocate, extents_of, has_no_values, memory_of
 from simulations.benchmarks.gpu_step.machine.values import DATA, Value, as_read
 from simulations.benchmarks.gpu_step.trace import Kind
-from tests.fake_cuda import CUDA
 
 SMALL_BYTES = 2**16
 
@@ -38,16 +38,18 @@ def copy_(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     on_the_host = source if target.is_cuda else target
     is_pinned = getattr(memory_of(on_the_host), "is_pinned", False)
     if target.numel():
-        record_copy(target.nbytes, to_the_gpu=target.is_cuda, is_pinned=is_pinned, non_blocking=non_blocking)
+        _record_copy(target, [source], is_pinned, non_blocking)
     fill_from(target, source)
     return target
 
 
-def record_copy(num_bytes: int, to_the_gpu: bool, is_pinned: bool = False, non_blocking: bool = False) -> None:
+def _record_copy(target: Tensor, sources: list[Tensor], is_pinned: bool = False, non_blocking: bool = False) -> None:
     """CUDA stages a copy from pageable memory and returns. A copy into such memory always blocks."""
+    to_the_gpu = target.is_cuda
     name = "copy to the GPU" if to_the_gpu else "copy to the host"
-    seconds = num_bytes / COSTS.PCIE_BYTES_PER_SECOND["pinned" if is_pinned else "pageable"]
-    RECORDER.launch(Kind.COPY, name, num_bytes=num_bytes, resource=name, seconds=seconds)
+    seconds = target.nbytes / COSTS.PCIE_BYTES_PER_SECOND["pinned" if is_pinned else "pageable"]
+    accesses = {"reads": extents_of(sources), "writes": extents_of([target])}
+    RECORDER.launch(Kind.COPY, name, num_bytes=target.nbytes, resource=name, seconds=seconds, **accesses)
     if not non_blocking or not (is_pinned or to_the_gpu):
         RECORDER.read(name)
 
@@ -67,5 +69,6 @@ def fill_from(target: Tensor, source: Tensor) -> None:
 
 def adopt(tensor: Tensor) -> Memory:
     """Notes the copy behind a tensor that C++ has made of a Python list, as for ``x[[1, 2]]``. No operation shows that."""
-    record_copy(tensor.nbytes, to_the_gpu=True)
-    return allocate(tensor, CUDA)
+    memory = allocate(tensor, CUDA)
+    _record_copy(tensor, [])
+    return memory

@@ -18,18 +18,29 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from simulations.benchmarks.gpu_step.costs import COSTS
 from simulations.benchmarks.gpu_step.machine import copies, groups
 from simulations.benchmarks.gpu_step.machine.copies import SMALL_BYTES, value_of
-from simulations.benchmarks.gpu_step.machine.kernels import Cost, cost_of
+from simulations.benchmarks.gpu_step.machine.devices import CUDA, touch
+from simulations.benchmarks.gpu_step.machine.kernels import Cost, cost_of, launch_kernel, takes_only_a_shape
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
-from simulations.benchmarks.gpu_step.machine.tensors import CPU, META, allocate, has_no_values, memory_of, undisguised
+from simulations.benchmarks.gpu_step.machine.tensors import (
+    CPU,
+    META,
+    allocate,
+    extents_of,
+    follow_a_resize,
+    has_no_values,
+    memory_of,
+    undisguised,
+)
 from simulations.benchmarks.gpu_step.machine.values import DATA, Value, as_read, result_value
 from simulations.benchmarks.gpu_step.trace import Kind
-from tests.fake_cuda import ANSWERS, CUDA, INDEXING, NO_KERNEL, device_guard
+from tests.fake_cuda import ANSWERS, INDEXING, NO_KERNEL, device_guard
 
 LARGE_BYTES = 2**25
 """A new tensor on the host has no memory from this size on. Metadata of 512 workers must still fit."""
 SIZED = {"empty": 0, "empty_strided": 0, "zeros": 0, "ones": 0, "full": 0, "new_empty": 1, "new_zeros": 1, "new_full": 1}
 """The operations that make a tensor, and the place of its shape among their arguments."""
 UNDECLARED_VIEWS = {"_unsafe_view", "unsafe_split", "unsafe_split_with_sizes", "unsafe_chunk"}
+RESIZING = {"resize_", "resize_as_"}
 KEEPING_VALUES = {"_amp_foreach_non_finite_check_and_unscale_", "_amp_update_scale_"}
 _FAKE = torch._C._TorchDispatchModeKey.FAKE
 
@@ -89,6 +100,8 @@ class Dispatch(TorchDispatchMode):
         operation = _operation(function)
         if operation.is_view or function.namespace == "profiler":
             result = function(*args, **kwargs)
+            if operation.name in RESIZING:
+                follow_a_resize(result.untyped_storage())
             RECORDER.work(COSTS.OPERATION_SECONDS + (len(result) * COSTS.LISTED_TENSOR_SECONDS if type(result) is list else 0))
             return result
         if operation.name == "all_gather_copy_in":  # FSDP's own, which is a _foreach_copy_ into a part of its output
@@ -118,6 +131,9 @@ def _run(function: Any, operation: Operation, args: Any, kwargs: dict[str, Any])
     memories = [memory_of(each) for each in tensors if has_no_values(each)]
     source = CUDA if any(memory.device is CUDA for memory in memories) else CPU
     device = _device_of_the_result(kwargs.get("device"), source, has_tensors=bool(tensors))
+    if device is CUDA or source is CUDA:
+        named = kwargs.get("device")
+        touch(named if named is not None and named.type == "cuda" else CUDA)
     if name == "_to_copy" and device is not source:
         return copies.to_copy(args[0], device, kwargs)
     if name == "copy_" and args[0].is_cuda != args[1].is_cuda:
@@ -168,10 +184,19 @@ def _pinning(name: str, tensor: Tensor) -> Any:
 def _on_the_gpu(function: Any, operation: Operation, args: Any, kwargs: dict[str, Any], tensors: list[Tensor], key: Any) -> Any:
     result, cost = _imitate(function, operation, args, kwargs, tensors, key, CUDA)
     if cost.launches and operation.name != "scalar_tensor":  # for `x[i] = 1`, C++ makes that on the host if x is on a GPU
-        RECORDER.launch(
-            Kind.KERNEL, operation.name, cost.launches, num_bytes=cost.num_bytes, resource="gpu", seconds=cost.seconds
-        )
+        read, written = _accesses(operation, args, kwargs, tensors, result)
+        launch_kernel(operation.name, cost, read, written)
     return result
+
+
+def _accesses(
+    operation: Operation, args: Any, kwargs: dict[str, Any], tensors: list[Tensor], result: Any
+) -> tuple[list[Tensor], list[Tensor]]:
+    """Returns the tensors that an operation reads, and those that it writes."""
+    results = [result] if isinstance(result, Tensor) else [each for each in tree_leaves(result) if isinstance(each, Tensor)]
+    written = {id(each): each for each in (*_arguments_at(operation.changed, args, kwargs), *results)}
+    read = [] if takes_only_a_shape(operation.name) else [each for each in tensors if id(each) not in written]
+    return read, list(written.values())
 
 
 def _with_a_read(function: Any, operation: Operation, args: Any, kwargs: dict[str, Any], tensors: list[Tensor], key: Any) -> Any:
@@ -207,7 +232,7 @@ def _as_an_index(index: Tensor | None) -> list[Tensor | None]:
 
 def _count_and_read(name: str, tensor: Tensor) -> None:
     seconds = 2 * COSTS.KERNEL_SECONDS + 2 * tensor.nbytes / COSTS.MEMORY_BYTES_PER_SECOND
-    RECORDER.launch(Kind.KERNEL, name, launches=2, num_bytes=2 * tensor.nbytes, resource="gpu", seconds=seconds)
+    launch_kernel(name, Cost(2, 2 * tensor.nbytes, seconds), [tensor], [])
     RECORDER.read(name)
 
 
@@ -236,8 +261,17 @@ def _on_the_host(function: Any, operation: Operation, args: Any, kwargs: dict[st
     if is_pinned:
         allocate(result, CPU, is_pinned=True)
     if name not in NO_KERNEL:
+        _note_pinned_memory(name, *_accesses(operation, args, kwargs, tensors, result))
         RECORDER.work(sum(each.nbytes for each in tree_leaves(result) if isinstance(each, Tensor)) / COSTS.HOST_BYTES_PER_SECOND)
     return result
+
+
+def _note_pinned_memory(name: str, read: list[Tensor], written: list[Tensor]) -> None:
+    """Notes that the host uses memory from which, or to which, the GPU may still be copying."""
+    reads = extents_of(read)
+    writes = extents_of(written)
+    if reads or writes:
+        RECORDER.wait(Kind.MARK, name, (), reads=reads, writes=writes)
 
 
 def _with_values(result: Tensor, given: list[Tensor]) -> Tensor:
@@ -258,6 +292,9 @@ def _imitate(
         plan = _plan(function, operation, args, kwargs, tensors, changed, device)
         if shapes == [each.shape for each in changed]:  # an `out` that is resized needs the real call
             _plans[key, device] = plan
+        else:
+            for tensor in changed:
+                follow_a_resize(tensor.untyped_storage())
     if operation.name == "_foreach_copy_":
         for target, source in zip(args[0], args[1], strict=True):
             copies.fill_from(target, source)
@@ -286,7 +323,7 @@ def _plan(
 ) -> Plan:
     name = operation.name
     if device is CUDA and any(each.ndim and not each.is_cuda for each in tensors):
-        raise RuntimeError(f"{name} mixes devices, cuda:0 and cpu")
+        raise RuntimeError(f"{name} mixes devices, {CUDA} and cpu")
     with undisguised():
         result = _on_meta(function, name, args, kwargs)
     numbers = {id(each): number for number, each in reversed(list(enumerate(tensors)))}

@@ -1,7 +1,7 @@
 """Gives torch's futures their meaning on a GPU, as ``ivalue::Future`` has it, and lets DDP's reducer wait for them.
 
 A future with ``devices`` records an event when it gets its result. Waiting for it makes the current stream wait for that event,
-and its callbacks run on a stream of torch's pool that does so.
+and its callbacks run on a stream of torch's pool that does so. Both also call ``record_stream`` for the result's tensors.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,9 @@ from torch.futures import Future
 from torch.utils._pytree import tree_leaves
 
 from simulations.benchmarks.gpu_step.machine.cuda import Stream, current_stream, on_stream
+from simulations.benchmarks.gpu_step.machine.devices import CUDA
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER, Point, Queue
+from simulations.benchmarks.gpu_step.machine.tensors import record_stream
 from simulations.benchmarks.gpu_step.trace import Entry, Kind
 
 POOL_SIZE = 32
@@ -32,28 +34,38 @@ def _begin(future: Future, *, devices: list[Any] | None = None) -> None:
 
 
 def _set_result(future: Future, result: Any) -> None:
-    has_tensors = future.has_gpu and any(isinstance(each, Tensor) and each.is_cuda for each in tree_leaves(result))
-    future.on_the_gpu = current_stream().record_event().point if has_tensors else ()
+    has_tensors = future.has_gpu and _on_the_gpu(result)
+    future.on_the_gpu = current_stream(CUDA).record_event().point if has_tensors else ()
     future.on_the_host = (*future.on_the_host, RECORDER.mark())
     _REAL.set_result(future, result)
+
+
+def _on_the_gpu(result: Any) -> list[Tensor]:
+    return [each for each in tree_leaves(result) if isinstance(each, Tensor) and each.is_cuda]
+
+
+def _synchronize_with_the_current_stream(future: Future) -> None:
+    if future.on_the_gpu:
+        current_stream(CUDA).queue.wait_for(future.on_the_gpu)
+        record_stream(_on_the_gpu(future.value()), current_stream(CUDA).queue)
 
 
 def _wait(future: Future) -> Any:
     result = _REAL.wait(future)
     RECORDER.wait(Kind.WAIT, "a future", future.on_the_host)
-    current_stream().queue.wait_for(future.on_the_gpu)
+    _synchronize_with_the_current_stream(future)
     return result
 
 
 @cache
 def _pool_stream(number: int) -> Stream:
-    return Stream(queue=Queue(f"{number} of the pool"))
+    return Stream(CUDA, queue=Queue(f"{number} of the pool"))
 
 
 def _add_done_callback(future: Future, callback: Callable[[Future], Any]) -> None:
     def call(_: Any) -> None:
         with on_stream(_pool_stream(next(_callbacks) % POOL_SIZE)) if future.has_gpu else nullcontext():
-            current_stream().queue.wait_for(future.on_the_gpu)
+            _synchronize_with_the_current_stream(future)
             callback(future)
 
     _REAL.add_done_callback(future, call)

@@ -12,6 +12,9 @@ import torch
 from torch import Tensor
 
 from simulations.benchmarks.gpu_step.costs import COSTS
+from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
+from simulations.benchmarks.gpu_step.machine.tensors import extents_of
+from simulations.benchmarks.gpu_step.trace import Kind
 from tests.fake_cuda import FACTORS, NO_KERNEL
 
 CHUNK_ENTRIES, MOST_CHUNKS, MOST_TENSORS = 65536, 320, (110, 64, 48, 36, 30)
@@ -29,6 +32,16 @@ class Cost(NamedTuple):
     launches: int
     num_bytes: int
     seconds: float
+
+
+def launch_kernel(name: str, cost: Cost, read: Sequence[Tensor], written: Sequence[Tensor]) -> None:
+    """Puts a kernel on the current stream. One that is no operation of torch, such as Triton's, needs only this call."""
+    accesses = {"reads": extents_of(read), "writes": extents_of(written)}
+    RECORDER.launch(Kind.KERNEL, name, cost.launches, num_bytes=cost.num_bytes, resource="gpu", seconds=cost.seconds, **accesses)
+
+
+def takes_only_a_shape(name: str) -> bool:
+    return name.startswith("new_") or name.endswith("_like")
 
 
 def cost_of(name: str, args: Any, read: list[Tensor], changed: list[Tensor], new: list[Tensor]) -> Cost:
@@ -97,7 +110,7 @@ def _in_chunks(tensors: Sequence[Tensor], num_lists: int) -> int:
 
 
 def _bytes(name: str, args: Any, read: list[Tensor], changed: list[Tensor], new: list[Tensor]) -> int:
-    if name.startswith("new_") or name.endswith("_like"):
+    if takes_only_a_shape(name):
         return _size(new)
     if name in GATHERING:
         return _size(read[1:]) + 2 * _size(new)

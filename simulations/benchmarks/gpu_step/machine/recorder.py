@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -13,7 +14,7 @@ import torch
 
 import disttrain
 from simulations.benchmarks.gpu_step.costs import COSTS
-from simulations.benchmarks.gpu_step.trace import COMPUTE, LOOP, Entry, Kind
+from simulations.benchmarks.gpu_step.trace import COMPUTE, LOOP, Allocation, AllocatorCall, Call, Entry, Kind, Trace
 
 PRODUCT, TORCH = Path(disttrain.__file__).parent, Path(torch.__file__).parent
 TORCHS_OWN = ("distributed/fsdp/", "distributed/algorithms/", "nn/parallel/")
@@ -47,18 +48,22 @@ class Recorder:
     """Any thread may call it, and has a current stream of its own. The loop says which ``phase`` and which step it is in."""
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = []
+        self.trace = Trace()
+        self.entries = self.trace.entries
         self.default_stream = Queue(COMPUTE)
         self.thread = _OfAThread(self.default_stream)
         self.phase = "forward"
         self.is_delayed = False
         self._step = -1
         self._numbers = count()
-        self._keeps_entries = False
+        self._latest: dict[str, Entry] = {}  # by thread
 
-    def begin_step(self, step: int, keeps_entries: bool) -> None:
+    def begin_step(self, step: int) -> None:
         self._step = step
-        self._keeps_entries = keeps_entries
+
+    def snapshot(self) -> Trace:
+        """Returns the trace so far, without the frees that come when the training's objects go."""
+        return replace(self.trace, entries=list(self.trace.entries), calls=list(self.trace.calls))
 
     def work(self, seconds: float) -> None:
         """Notes that the present thread computes."""
@@ -72,9 +77,9 @@ class Recorder:
         stream.tail = (entry,)
         return entry
 
-    def wait(self, kind: Kind, name: str, entries: Iterable[Entry]) -> Entry:
+    def wait(self, kind: Kind, name: str, entries: Iterable[Entry], **fields: Any) -> Entry:
         """Lets the present thread wait until ``entries`` have ended."""
-        return self._add(kind, name, tuple(entries))
+        return self._add(kind, name, tuple(entries), **fields)
 
     def read(self, name: str) -> None:
         """Lets the present thread wait for its current stream."""
@@ -84,22 +89,37 @@ class Recorder:
         """Returns an entry that ends when the present thread gets here."""
         return self._add(Kind.MARK, "mark", ())
 
+    def call_the_allocator(self, what: Call, allocation: Allocation | None = None, after: Point = ()) -> None:
+        thread = self.thread
+        previous = self._latest.get(thread.name)
+        call = AllocatorCall(what, allocation, after, next(self._numbers), self._step, thread.name, previous, thread.seconds)
+        self.trace.calls.append(call)
+
+    def touch(self, gpu: int) -> None:
+        """Notes that the present thread uses a GPU."""
+        touched = self.trace.devices.setdefault(self.thread.name, {})
+        if gpu not in touched:
+            touched[gpu] = self.place()
+
+    def owner(self) -> str:
+        return _origin("")[0]
+
     def place(self) -> str:
         return _origin("")[1]
 
     def _add(self, kind: Kind, name: str, after: tuple[Entry, ...], **fields: Any) -> Entry:
         thread = self.thread
-        owner, place = _origin(name) if self._keeps_entries else ("", "")
+        owner, place = _origin(name)
         phase = self.phase if thread.name == LOOP else "lane"
         entry = Entry(kind, name, next(self._numbers), owner, place, phase, self._step, thread.name, thread.seconds, **fields)
         thread.seconds = 0.0
-        if self._keeps_entries:
-            entry.after = after
-            if entry.resource == "ethernet":  # under a delay, the passes send the gradients of the step before
-                entry.link_step = self._step - (self.is_delayed and self.phase != "step")
-            else:
-                entry.link_step = max((each.link_step for each in after), default=-1)
-            self.entries.append(entry)
+        entry.after = after
+        if entry.resource == "ethernet":  # under a delay, the passes send the gradients of the step before
+            entry.link_step = self._step - (self.is_delayed and self.phase != "step")
+        else:
+            entry.link_step = max((each.link_step for each in after), default=-1)
+        self.entries.append(entry)
+        self._latest[thread.name] = entry
         return entry
 
 

@@ -4,9 +4,9 @@ A storage's :class:`Memory` says where it is. Large tensors in the host's memory
 """
 
 import threading
-import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from itertools import count
 from typing import Any
 
@@ -15,36 +15,50 @@ import torch
 from torch import Tensor, UntypedStorage
 from torch._C import TensorBase
 
+from simulations.benchmarks.gpu_step.machine.allocations import Lease
+from simulations.benchmarks.gpu_step.machine.devices import CUDA, touch
+from simulations.benchmarks.gpu_step.machine.recorder import Queue
 from simulations.benchmarks.gpu_step.machine.values import DATA, Contents
-from tests.fake_cuda import CUDA
+from simulations.benchmarks.gpu_step.trace import Allocation, Extent
 
 CPU, META = torch.device("cpu"), torch.device("meta")
 _ADDRESSES = count(2**44, 2**44)
 
 
 class Memory:
-    """An allocation on a ``device``, or a slice of one, which then shares its ``contents``."""
+    """The memory of a storage on a ``device``. A slice of a storage shares its allocation and its ``contents``.
 
-    __slots__ = ("__weakref__", "address", "contents", "device", "is_pinned")
+    Attributes:
+        allocation: that of the trace, if the memory is on the GPU or pinned, and has any bytes.
+        lease: keeps an allocation on the GPU.
+        offset: where a slice begins in the allocation.
+    """
 
-    def __init__(self, device: torch.device, contents: Contents, address: int | None = None, is_pinned: bool = False) -> None:
+    __slots__ = ("__weakref__", "address", "allocation", "contents", "device", "is_pinned", "lease", "num_bytes", "offset")
+
+    def __init__(self, device: torch.device, num_bytes: int, is_pinned: bool = False) -> None:
         self.device = device
-        self.contents = contents
-        self.address = next(_ADDRESSES) if address is None else address
+        self.contents = Contents(num_bytes)
+        self.address = next(_ADDRESSES)
+        self.offset = 0
         self.is_pinned = is_pinned
+        self.lease: Lease | None = None
+        self.allocation = Allocation(num_bytes, None) if is_pinned else None
+        self.resize(num_bytes)
 
+    def resize(self, num_bytes: int) -> None:
+        """Takes a new allocation on the GPU and frees the old one, as FSDP does for its gathered parameters."""
+        self.num_bytes = num_bytes
+        if self.device.type == "cuda":
+            self.lease = Lease(num_bytes) if num_bytes else None
+            self.allocation = self.lease and self.lease.allocation
 
-class Usage:
-    """The bytes that are allocated on the GPU, now and at most. It does not see FSDP resize its storages."""
-
-    now = peak = 0
-
-    def add(self, num_bytes: int) -> None:
-        self.now += num_bytes
-        self.peak = max(self.peak, self.now)
-
-
-USAGE = Usage()
+    def slice(self, start: int, stop: int) -> "Memory":
+        part = copy(self)
+        part.address += start
+        part.offset += start
+        part.num_bytes = stop - start
+        return part
 
 
 class _Disguise(threading.local):
@@ -75,11 +89,45 @@ def memory_of(tensor: Tensor) -> Memory | None:
 def allocate(tensor: Tensor, device: torch.device, is_pinned: bool = False) -> Memory:
     """Says that a new tensor is on ``device``."""
     storage = tensor.untyped_storage()
-    storage.memory = Memory(device, Contents(storage.nbytes()), is_pinned=is_pinned)
-    if device.type == "cuda":
-        USAGE.add(storage.nbytes())
-        weakref.finalize(storage.memory, USAGE.add, -storage.nbytes())
+    storage.memory = Memory(device, storage.nbytes(), is_pinned)
     return storage.memory
+
+
+def follow_a_resize(storage: UntypedStorage) -> None:
+    """Gives a storage on the GPU a new allocation if its size has changed."""
+    memory = getattr(storage, "memory", None)
+    if memory is not None and storage.nbytes() != memory.num_bytes:
+        memory.resize(storage.nbytes())
+
+
+def extents_of(tensors: Iterable[Tensor]) -> tuple[Extent, ...]:
+    """Returns where those of the tensors lie that are on the GPU or pinned."""
+    extents = []
+    for tensor in tensors:
+        memory = memory_of(tensor)
+        if memory is None or not tensor.numel():
+            continue
+        if memory.allocation is not None:
+            start = memory.offset + tensor.storage_offset() * tensor.element_size()
+            extents.append(Extent(memory.allocation, start, start + _span(tensor) * tensor.element_size()))
+        elif memory.device is CUDA:
+            raise RuntimeError("a kernel uses a tensor whose storage was resized to nothing")
+    return tuple(extents)
+
+
+def _span(tensor: Tensor) -> int:
+    if tensor.is_contiguous():
+        return tensor.numel()
+    return 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+
+
+def leases_of(tensors: Iterable[Tensor]) -> list[Lease]:
+    return [memory.lease for memory in map(memory_of, tensors) if memory is not None and memory.lease is not None]
+
+
+def record_stream(tensors: Iterable[Tensor], stream: Queue) -> None:
+    for lease in leases_of(tensors):
+        lease.streams.add(stream)
 
 
 def with_data(tensor: Tensor) -> Tensor:
@@ -108,7 +156,9 @@ def _to(tensor: Tensor, *arguments: Any, **options: Any) -> Tensor:
 
 
 def _target(tensor: Tensor, device: str | int | torch.device) -> torch.device:
-    device = CUDA if isinstance(device, int) else torch.device(device)
+    device = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
+    if device.type == "cuda":
+        touch(device)
     return TensorBase.device.__get__(tensor) if device.type == tensor.device.type else device
 
 
@@ -124,7 +174,7 @@ def _data_ptr(tensor: Tensor) -> int:
 def _numpy(tensor: Tensor, *, force: bool = False) -> numpy.ndarray:
     """A large tensor on the host gives an empty array, which is enough for the hashes that workers compare at their start."""
     if tensor.is_cuda and not force:
-        raise TypeError("can't convert cuda:0 device type tensor to numpy")
+        raise TypeError(f"can't convert {CUDA} device type tensor to numpy")
     tensor = tensor.cpu()
     return TensorBase.numpy(torch.empty(0, dtype=tensor.dtype) if has_no_values(tensor) else tensor, force=force)
 
@@ -135,8 +185,14 @@ def _slice_of(storage: UntypedStorage, place: Any) -> Any:
         return torch._C.StorageBase.__getitem__(storage, place)
     start, stop, _ = place.indices(storage.nbytes())
     part = UntypedStorage(stop - start, device=META)
-    part.memory = Memory(memory.device, memory.contents, memory.address + start)
+    part.memory = memory.slice(start, stop)
     return part
+
+
+def _resize_(storage: UntypedStorage, num_bytes: int) -> UntypedStorage:
+    torch._C.StorageBase.resize_(storage, num_bytes)
+    follow_a_resize(storage)
+    return storage
 
 
 def _storages_data_ptr(storage: UntypedStorage) -> int:
@@ -156,14 +212,15 @@ def install() -> None:
     Tensor.is_cuda = property(lambda tensor: tensor.device.type == "cuda")
     Tensor.is_cpu = property(lambda tensor: tensor.device.type == "cpu")
     Tensor.is_meta = property(lambda tensor: tensor.device.type == "meta")
-    Tensor.get_device = lambda tensor: 0 if tensor.is_cuda else -1
+    Tensor.get_device = lambda tensor: CUDA.index if tensor.is_cuda else -1
     Tensor.to = _to
     Tensor.cpu = lambda tensor, **options: tensor.to(CPU, **options)
-    Tensor.cuda = lambda tensor, device=None, **options: tensor.to(CUDA, **options)
+    Tensor.cuda = lambda tensor, device=None, **options: tensor.to("cuda" if device is None else device, **options)
     Tensor.new_tensor = _new_tensor
     Tensor.data_ptr = _data_ptr
     Tensor.numpy = _numpy
-    Tensor.record_stream = lambda tensor, stream: None
+    Tensor.record_stream = lambda tensor, stream: record_stream([tensor], stream.queue)
+    UntypedStorage.resize_ = _resize_
     UntypedStorage.__getitem__ = _slice_of
     UntypedStorage.data_ptr = _storages_data_ptr
     torch._C._group_tensors_by_device_and_dtype = _group_by_device
