@@ -1,6 +1,5 @@
 """The instrument that counts and models a GPU's step: its timeline, its imitated machine, and whole cases."""
 
-import pickle
 import threading
 from concurrent.futures import Future as JobsFuture
 
@@ -8,16 +7,16 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, machine, measure, picture, tables
+from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, measure, picture, tables
 from simulations.benchmarks.gpu_step.__main__ import main, pictured
 from simulations.benchmarks.gpu_step.costs import COSTS
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.routes import Cluster, Routes
-from simulations.benchmarks.gpu_step.server import in_a_fork
 from simulations.benchmarks.gpu_step.timeline import Timeline
 from simulations.benchmarks.gpu_step.trace import Entry, Kind
 from simulations.shared.places import ROOT
 from tests.history import extract
+from tests.simulations.modelled_machine import entries_of, on_gpu, on_the_machine
 
 TINY_PARAMETERS = 2 * 2048 * 512 + 2 * (4 * 512 * 512 + 3 * 512 * 1024 + 2 * 512) + 512
 RELEASE_0_3_0 = "3c59eab2"
@@ -84,30 +83,6 @@ def test_the_gpus_of_a_host_share_its_link():
 
 
 # --- the machine -------------------------------------------------------------------------------------------------------------
-
-
-def on_the_machine(act):
-    """Returns the result of ``act`` in the first process of 2 × 2 GPUs."""
-
-    def run():
-        machine.install(Cluster(hosts=2, gpus=2))
-        RECORDER.begin_step(0)
-        return act()
-
-    result = pickle.loads(in_a_fork(run))
-    if isinstance(result, Exception):
-        raise result
-    return result
-
-
-def entries_of(act):
-    before = len(RECORDER.entries)
-    act()
-    return RECORDER.entries[before:]
-
-
-def on_gpu(*shape, **options):
-    return torch.empty(shape, device="cuda", **options)
 
 
 def test_lists_are_launched_in_parts_or_one_by_one_and_views_not_at_all():
