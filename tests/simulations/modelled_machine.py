@@ -3,6 +3,7 @@
 import pickle
 
 import torch
+import torch.distributed as dist
 
 from simulations.benchmarks.gpu_step import machine
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
@@ -22,6 +23,10 @@ def on_the_machine(act):
     if isinstance(result, Exception):
         raise result
     return result
+
+
+def connect():
+    dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=4)
 
 
 def entries_of(act):

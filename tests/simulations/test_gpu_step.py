@@ -201,6 +201,16 @@ def test_on_one_host_without_nvlink_each_gpu_sends_for_itself_and_waits_for_the_
     assert "| `torch` | 26 | 0 | 0 |" in tables.pcie_table([[result] for result in results])
 
 
+def test_a_card_on_pcie_computes_and_codes_at_its_own_speed_beside_its_own_bus():
+    on_a40, on_h100 = (measure(Case(hosts=1, strategy="quantized", card=card), links=[1]) for card in ("A40", "H100"))
+    ratios = {owner: seconds / on_h100.times[1].gpu_seconds[owner] for owner, seconds in on_a40.times[1].gpu_seconds.items()}
+    assert ratios["model"] == pytest.approx(989 / 149.7, rel=0.001)
+    assert ratios["optimizer"] == pytest.approx(3350 / 696, rel=0.05)
+    assert 1 < ratios["exchange"] < 3350 / 696, "a small kernel takes the same time on both"
+    assert "on A40 at 1.5 GB/s" in tables.pcie_table([[on_a40]])
+    assert Case(card="A40", pcie=7).bus == 7
+
+
 def test_under_co2_a_gpu_passes_over_the_whole_model_only_to_add_what_its_host_has_gathered():
     counts = measure(Case(strategy="co2", settings={"fits_link": False}), links=[]).counts
     model_bytes = 4 * TINY_PARAMETERS

@@ -132,10 +132,7 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
         yield tables.memory_table([[measured(each, (), checkout) for each in weighed(case)] for case in cases])
     if options.what == "reserved":
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
-        pairs = [
-            (measured(case, options.links, checkout), measured(torch_alone(case), options.links, checkout)) for case in cases
-        ]
-        yield tables.reserved_table(pairs)
+        yield tables.reserved_table([with_baselines(case, options.links, checkout) for case in cases])
     if options.what == "rounds":
         rows = [
             in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
@@ -153,6 +150,13 @@ def pictured(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, 
     """Returns the results of ``quantized`` and of torch alone."""
     ours = replace(case, strategy="quantized", settings={})
     return measured(ours, links, checkout), measured(torch_alone(case), links, checkout)
+
+
+def with_baselines(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result, Result | None]:
+    """Returns the results of the case, of torch alone in bf16, and of plain DDP unless the model is sharded."""
+    ours = measured(case, links, checkout)
+    by_torch = measured(torch_alone(case), links, checkout)
+    return ours, by_torch, None if case.sharded else measured(replace(by_torch.case, strategy=PLAIN_DDP), links, checkout)
 
 
 def on_pcie(case: Case, card: str | None, checkout: Path) -> Iterator[list[Result]]:

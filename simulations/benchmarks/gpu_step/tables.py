@@ -62,18 +62,18 @@ def _allocated_above(result: Result, baseline: Result) -> float:
     return result.memory.allocated_per_parameter - baseline.memory.allocated_per_parameter
 
 
-def reserved_table(rows: Sequence[tuple[Result, Result]]) -> str:
-    """Each row has the results of a strategy and of torch alone. Memory is in bytes for each parameter that a GPU holds."""
-    heads = ["model", "GPUs", "Gbit/s", "reserved (torch's)", "above torch's", "allocated above torch's"]
-    heads += ["modelled step, s (torch's)", "own communicators", "all (torch's)"]
+def reserved_table(rows: Sequence[tuple[Result, Result, Result | None]]) -> str:
+    """Each row has the results of a strategy, of torch alone in bf16, and for a whole model of plain DDP."""
+    heads = ["model", "GPUs", "Gbit/s", "reserved bytes for each parameter held", "above torch in bf16", "above plain DDP"]
+    heads += ["allocated above torch", "modelled step, s (torch's)", "own communicators", "all (torch's)"]
     lines = []
-    for ours, by_torch in rows:
-        for link in ours.times:
+    for ours, by_torch, plain in rows:
+        for link, times in ours.times.items():
             reserved = ours.memory.reserved_per_parameter(link)
-            torchs = by_torch.memory.reserved_per_parameter(link)
-            line = [name_of(ours.case), _gpus(ours.case), str(link), f"{reserved:.2f} ({torchs:.2f})", f"{reserved - torchs:.2f}"]
+            line = [name_of(ours.case), _gpus(ours.case), str(link), f"{reserved:.2f}"]
+            line += [f"{reserved - each.memory.reserved_per_parameter(link):.2f}" if each else "" for each in (by_torch, plain)]
             line.append(f"{_allocated_above(ours, by_torch):.2f}")
-            line.append(f"{ours.times[link].step_seconds:.3f} ({by_torch.times[link].step_seconds:.3f})")
+            line.append(f"{times.step_seconds:.3f} ({by_torch.times[link].step_seconds:.3f})")
             line += [str(len(ours.own_communicators)), f"{len(ours.communicators)} ({len(by_torch.communicators)})"]
             lines.append(line)
     return markdown(heads, lines)
