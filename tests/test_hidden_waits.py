@@ -30,8 +30,7 @@ ALLOWED = {
     "optim/owned_state.py cpu": 1,  # with optimizer.sharding, for a Trainer's checkpoint or after a drift
     "optim/probing.py cpu": 1,  # once, on a tiny copy of the optimizer
     "optim/soap.py cpu": 1,  # only after eigh has failed in float32
-    "strategies/auto/strategy.py tolist": 3,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
-    "strategies/auto/switching.py tolist": 1,  # of a tensor on the host
+    "strategies/auto/chooser.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
     "strategies/auto/estimates.py tolist": 4,  # of tensors on the host
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link

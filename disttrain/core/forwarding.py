@@ -39,7 +39,7 @@ IN_THE_CONTEXT = (
 """Former attributes of ``Strategy``, which are in its ``context`` now."""
 OF_ROUNDS = (
     "group_size", "sharded", "optional_state", "cadence", "lag", "steps_to_landing", "steps_in_rounds", "allow_for_skips",
-    "agrees_late", "agree_later", "gradient_lanes", "merge_lane", "ends_merged", "idle_state",
+    "agrees_late", "agree_later", "gradient_lanes", "merge_lane", "ends_merged", "idle_state", "equal_workers",
 )  # fmt: skip
 """All members of ``Rounds``, which was once a part of ``Strategy``. A user's strategy counts as one, and needs every default."""
 OF_THE_WEIGHTS = ("data_part", "live", "merge_average", "merge_copies", "norm", "pieces", "reshard", "saving", "undo_drift")

@@ -36,6 +36,7 @@ from disttrain.strategies.roles import (
     has_other_groups,
     idle_zeros,
     leaves_the_weights_alone,
+    round_engine_of,
     rounds_of,
 )
 from disttrain.strategies.rounds import InRounds
@@ -197,7 +198,7 @@ class Attachment(Stepping):
 
     def in_todays_layout(self, states: Mapping[str, Tensor], saved: dict[str, Any]) -> dict[str, Tensor]:
         """Returns the strategy's ``states``, converted if an earlier release has laid them out differently."""
-        strategy = self.strategy
+        strategy = round_engine_of(self.strategy)
         if self.weights.is_whole and any(state.is_complex() for state in states.values()):
             return self.weights.as_reals(states)
         # "by_parts" marks today's format of rounds, in which each process of a host saves only its part of the states.

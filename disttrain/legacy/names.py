@@ -220,6 +220,7 @@ MODULES: dict[str, str | None] = {
     "strategies.auto.fitting": "strategies.auto.decision",
     "strategies.auto.learning_rate": "strategies.auto.speedup",
     "strategies.auto.messages": "strategies.auto.announcements",
+    "strategies.auto.switching": "strategies.auto.strategy",
     "strategies.auto.telling": "strategies.auto.announcements",
     "strategies.auto.thrift": "strategies.auto.decision",
     "strategies.gossip.dpsgd": "strategies.gossip.gossip",
@@ -389,6 +390,7 @@ NAMES = [
     ("strategies.auto tools.planning.choice", "strategies.auto.decision", "LEEWAY"),
     ("strategies.auto tools.planning.choice", "strategies.auto.speedup", "MORE_WORKERS NEARLY"),
     ("strategies.auto.decision", "strategies.local_updates.cost_saving", "PAUSE LONGEST_ROUND STEPS_FOR_IT"),
+    ("strategies.auto.strategy", "strategies.auto.chooser", "LEAST_PROBE LOCAL_NETWORK"),
     ("strategies.auto.measuring", "strategies.local_updates.reports", "Reporter"),
     (
         "training.worker.settling",

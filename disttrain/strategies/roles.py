@@ -1,6 +1,6 @@
 """Optional interfaces of a strategy, each a mixin class. The driver finds them by ``isinstance`` and the functions here.
 
-- Rounds: :class:`Rounds` and :class:`ToleratesLateRounds`.
+- Rounds: :class:`Rounds`, :class:`ToleratesLateRounds` and :class:`DelegatesRounds`.
 - Gradients: :class:`OnlyAveragesGradients`, :class:`ReducesInPlace`, :class:`MayDelayGradients`, :class:`DelegatesGradients`, or
   none: :class:`ForwardOnly`.
 - Checkpoints: :class:`HasBlocks`, :class:`HasArrangement` and :class:`HasStatesByParameter`.
@@ -52,6 +52,11 @@ class Rounds(ABC):
     def idle_state(self) -> Collection[str]:
         """Entries of ``local`` that the strategy will overwrite before it reads them again, so their values need no saving."""
         return ()
+
+    @property
+    def equal_workers(self) -> int:
+        """The number of consecutive workers that have equal weights now. A checkpoint saves their equal state only once."""
+        return 1
 
     @property
     def cadence(self) -> Cadence:
@@ -110,6 +115,17 @@ def rounds_of(strategy: Strategy) -> Rounds:
     plain = Rounds()
     plain.period = strategy.period
     return plain
+
+
+class DelegatesRounds:
+    """A strategy that leaves its rounds to another one, which it holds: ``auto``."""
+
+    rounds: Strategy
+
+
+def round_engine_of(strategy: Strategy) -> Strategy:
+    """Returns the strategy that makes this one's rounds, and has their fragments and anchor. Most make their own."""
+    return strategy.rounds if isinstance(strategy, DelegatesRounds) else strategy
 
 
 class ToleratesLateRounds(ABC):

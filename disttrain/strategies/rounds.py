@@ -12,7 +12,7 @@ from torch import Tensor
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.pending import Pending
-from disttrain.strategies.roles import HasArrangement, Rounds
+from disttrain.strategies.roles import HasArrangement, Rounds, rounds_of
 from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.world import InFlight, Lane, World
 
@@ -71,7 +71,6 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     @property
     def equal_workers(self) -> int:
-        """The number of consecutive workers that have equal weights now. A checkpoint saves their equal state only once."""
         return self.group_size if self.has_parts else 1
 
     @property
@@ -150,5 +149,5 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
 
 def equal_workers(strategy: Strategy) -> int:
-    """Returns :attr:`InRounds.equal_workers` of any strategy that is not replicated."""
-    return strategy.equal_workers if isinstance(strategy, InRounds) else 1
+    """Returns :attr:`Rounds.equal_workers` of any strategy that is not replicated."""
+    return rounds_of(strategy).equal_workers

@@ -140,7 +140,7 @@ def measure_share(width: int, num_tokens: int, num_rounds: int, profile: cProfil
         round_seconds(strategy, lambda: x.add_(drift), None)
     own = statistics.median(round_seconds(strategy, lambda: x.add_(drift), profile) for _ in range(num_rounds))
     steps = strategy.period * MEASURED_BLOCKS * block_seconds(width, num_tokens)
-    outer = strategy.outer.description  # type: ignore[attr-defined]
+    outer = strategy.rounds.outer.description  # type: ignore[attr-defined]
     return (
         f"auto takes {own / (own + steps):.1%} of the computing time ({outer}): for each parameter, "
         f"{1e9 * own / layout.d:.0f} ns in a round, and {1e9 * steps / layout.d:,.0f} ns in its {strategy.period} steps"

@@ -13,6 +13,7 @@ from disttrain.core.hashes import sha256_of
 from disttrain.hub.protocol.messages import Record
 from disttrain.hub.store import joining
 from disttrain.strategies.auto.strategy import Auto
+from disttrain.strategies.roles import round_engine_of
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 
 STEPS = 64
@@ -59,7 +60,7 @@ class Site:
 
     def note_shares(self):
         """Returns a list that gets the contributors' shares in each mean that arrives from now on."""
-        strategy, shares = self.exchange.strategy, []
+        strategy, shares = round_engine_of(self.exchange.strategy), []
         strategy.note_arrival = lambda _, attendance: shares.append(attendance.weights.shares)
         return shares
 

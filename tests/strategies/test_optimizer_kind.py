@@ -12,6 +12,7 @@ from disttrain.optim import ImportedOptimizerConfig
 from disttrain.optim.several import SeveralOptimizers
 from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
+from disttrain.strategies.roles import round_engine_of
 from disttrain.tools.planning.choice import built_in_like
 from disttrain.worlds import StackedWorld
 from tests.driver.loops import logged
@@ -107,12 +108,12 @@ def test_the_run_prints_the_kind_and_warns_if_it_is_only_assumed(config):
 
     found = strategy(lambda model: OtherNames(model.parameters()))
     assert "optimizer_kind muon" in found.description
-    assert found.outer.lr > 1
+    assert round_engine_of(found).outer.lr > 1
     assert not found.warning
     assert "like adam: set strategy.optimizer_kind" in strategy(lambda model: NeedsTheModel(model, 0.1)).warning
     given = strategy(lambda model: NeedsTheModel(model, 0.1), optimizer_kind="sgd")
     assert "optimizer_kind sgd" in given.description
-    assert (given.outer.lr, given.warning) == (1, "")
+    assert (round_engine_of(given).outer.lr, given.warning) == (1, "")
 
 
 @pytest.mark.parametrize(("kind", "earlier"), [(optim.Muon, "adam"), (OtherNames, "sgd")])

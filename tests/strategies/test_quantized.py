@@ -9,7 +9,7 @@ from torch import nn
 from disttrain.compression import EF14, CompactEF14, NoFeedback, RowColumn
 from disttrain.integrations.choice import chosen
 from disttrain.strategies import QuantizedConfig
-from disttrain.strategies.auto import strategy as auto
+from disttrain.strategies.auto import chooser
 from disttrain.strategies.auto.gradients import CONFIGS, WITH_FULL_ERRORS, Gradients
 from tests.driver.loops import logged
 from tests.integrations.sites import loss_of
@@ -95,7 +95,7 @@ def test_a_clipped_spike_costs_what_it_costs_under_ddp(workers):
 
 def without_room(world):
     with logged() as lines, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(auto, "has_room_for_the_delay", lambda _: world.rank == 0)
+        patch.setattr(chooser, "has_room_for_the_delay", lambda _: world.rank == 0)
         loop = Loop(world, "auto", **THIN_LINK)
         loop.train(range(6))
         loop.exchange.finish()

@@ -98,7 +98,7 @@ def as_under_version_10(*arguments):
     shared = ThinLink.shared.fget
     without = property(lambda strategy: {name: each for name, each in shared(strategy).items() if name != "refines"})
     with (
-        patch.object(ThinLink, "_refines", torch.tensor([[False]]), create=True),
+        patch.object(Auto, "fewest_steps_to_refine", float("inf")),
         patch.object(ThinLink, "shared", without),
         patch.object(store, "CHECKPOINT", replace(store.CHECKPOINT, version=10)),
     ):

@@ -26,7 +26,7 @@ from disttrain.strategies.every_step import GradientConfig
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.needs import SHARDED, refuse_unmet
-from disttrain.strategies.roles import DelegatesGradients, Shards
+from disttrain.strategies.roles import DelegatesGradients, Shards, round_engine_of
 from disttrain.worlds.messages import length_of
 from disttrain.worlds.model_part import Deltas, ModelPart
 from disttrain.worlds.shards import Cut
@@ -48,7 +48,7 @@ class ShardedPart(ModelPart):
         self.model = ShardedModel(module, site)
         alignment = alignment_of(self.model.like.dtype)
         layout = lay_out(list(self.model.trained.items()), alignment)
-        strategy = config.build()  # only to learn its fragments
+        strategy = round_engine_of(config.build())  # only to learn its fragments
         # For any other strategy than LocalUpdates, the whole model is one fragment.
         fragments = strategy.divide(layout) if isinstance(strategy, LocalUpdates) else fragments_of(layout, 1, 1)
         self.division = Division(layout, fragments, site.size, alignment)

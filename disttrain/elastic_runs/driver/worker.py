@@ -31,7 +31,7 @@ from disttrain.hub.protocol.results import hand_over
 from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.needs import ONLY_MEANS, Capability, Need, refuse_unmet
 from disttrain.strategies.restoring import refuse_other_states, restore_states
-from disttrain.strategies.roles import ToleratesLateRounds, trains_on
+from disttrain.strategies.roles import ToleratesLateRounds, round_engine_of, trains_on
 from disttrain.strategies.rounds import InRounds
 from disttrain.worlds.by_value import has_same_frozen_weights
 from disttrain.worlds.packing import pack
@@ -118,7 +118,7 @@ class ElasticWorker:
             self._world.note_members()
 
     def _offer_the_first_state(self) -> None:
-        strategy = self._strategy
+        strategy = round_engine_of(self._strategy)
 
         def open_the_first_round() -> Tensor:
             if isinstance(strategy, InRounds) and not strategy.steps:  # a script may have loaded weights since it has begun

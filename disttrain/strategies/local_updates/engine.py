@@ -23,7 +23,7 @@ In shapes, ``d_f`` is a fragment's number of entries. A process may hold or send
   process's vector, and ``whole_layout`` and ``whole_fragments`` the model.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -95,6 +95,8 @@ class LocalUpdates(HasBlocks, InRounds):
     sent: Tensor | None = None
     state_device: torch.device | None = None
     """The device of the anchor, of all other state, and of the exchanges. With None, it is the parameters' device."""
+    after_exchange: Callable[[], None] = staticmethod(lambda: None)
+    """A callback that runs on the lane, at the end of each fragment's exchange."""
 
     def __init__(self, config: LocalUpdatesConfig) -> None:
         super().__init__(config)
@@ -242,6 +244,10 @@ class LocalUpdates(HasBlocks, InRounds):
                 if closes:
                     self.close(fragment)
 
+    def pass_step(self) -> None:
+        """Counts a step in which no round closes and no mean is applied, in place of :meth:`after_step`."""
+        self._steps += 1
+
     @property
     def _notes_changes(self) -> bool:
         """Whether this step of the first round records which entries have changed. In long rounds, a few steps show enough."""
@@ -332,8 +338,13 @@ class LocalUpdates(HasBlocks, InRounds):
 
     def average(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         """Runs on the lane, and averages this process's part of a fragment's deltas."""
-        if self.groups is None:
-            return self._average(lane, header, delta)
+        average = self._average if self.groups is None else self._average_groups
+        arrival = average(lane, header, delta)
+        self.after_exchange()
+        return arrival
+
+    def _average_groups(self, lane: World, header: Header, delta: Tensor) -> Arrival:
+        assert self.groups is not None
         weights = lane.weigh(header.work, self.group_size)  # a group counts by the work of all its members
         arrival = self._average(self.groups, Header(header.fragment), weights.scaled(delta, self.groups.positions))
         return arrival._replace(attendance=lane.everybody(weights))
@@ -433,8 +444,13 @@ class LocalUpdates(HasBlocks, InRounds):
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The anchor's norm and, except on a GPU, the duration of exchanges and the share of it that overlapped with steps."""
-        values = self.part.norms(anchor_norm=self.evaluation() if self.dtype == self.x.dtype else self.anchor)
+        anchor = self.evaluation() if self.dtype == self.x.dtype else self.anchor
+        return self.part.norms(anchor_norm=anchor) | self.exchange_metrics
+
+    @property
+    def exchange_metrics(self) -> dict[str, float]:
+        """The duration of exchanges, and the share of it that overlapped with steps. It is empty on a GPU."""
+        values = {}
         if self._seconds_in_flight > 0 and self.x.device.type != "cuda":
             values["communication_seconds"] = self._seconds_in_flight
             values["overlap_ratio"] = max(0.0, 1 - self._seconds_waited / self._seconds_in_flight)

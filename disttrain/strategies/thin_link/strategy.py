@@ -73,6 +73,11 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     ``outer`` is chosen anew for each mean, and must be equal on all workers. So it follows the optimizer and the precision of the
     worker that has begun the run. Refining and the momentum pull depend on each worker's own optimizer.
+
+    Attributes:
+        refines: bool ``[1, 1]``: whether workers refine their steps. It may be changed before :meth:`follow`, or be restored.
+        step_kind: the kind of steps that the optimizer of the run's first worker makes.
+        was_left_out: whether the last mean has left out a worker of this process.
     """
 
     is_separable = True  # it supports sharded workers
@@ -80,10 +85,13 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     optional_state = ("senders", "refined")
     may_retime = False
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
-    fewest_steps_to_refine = 0
-    """A new run that is shorter goes without ``refines_steps``; set it before :meth:`begin`."""
     in_16_bits = False
     """Whether the worker that has begun the run has weights in 16 bits."""
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(config)
+        self.refines = torch.tensor([[config.refines_steps]], device=CPU)
+        self.was_left_out = False
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         self._agree_on_precision(x, world)
@@ -92,18 +100,15 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         self._senders = torch.full((1, self.num_fragments), world.size // self.group_size, dtype=torch.float64, device="cpu")
         self._pulls: list[MomentumPull] = []
         self._run_has_pull = False  # whether the run's first worker pulls; that decides everybody's outer step
-        self._step_kind = Steps.PROPORTIONAL
+        self.step_kind = Steps.PROPORTIONAL
         self._has_adapters = defaults.has_adapters(world.part.whole(layout))
         self._ending: set[int] = set()  # the fragments in their last exchanges, which get a plain mean
         self._is_draining = False
         self._fit_outer(0)
         super().begin(x, layout, world, seed)
-        if not hasattr(self, "_refines"):  # begin() may run again, and must then keep the value of a restored state
-            is_long_run = not self.context.total_steps or self.context.total_steps >= self.fewest_steps_to_refine
-            self._refines = torch.tensor([[self.config.refines_steps and is_long_run]], device=CPU)
         self._late = LateRounds(self)
         self.backlog = self._late.backlog
-        self._refined = RefinedSteps(self, self._late, self._refines)
+        self._refined = RefinedSteps(self, self._late, self.refines)
         if self.config.leaves_outer_step_open:  # an outer step that is chosen later may have a momentum
             self.momentum = torch.zeros_like(self.anchor)
         self.keep_deltas(self._dtype_of_deltas(x))
@@ -166,15 +171,15 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             self.expect_adams_steps()
         else:
             self._refined.expect_other_steps()
-        self._step_kind = kinds.steps_of(self._run_kind or kinds.own)
+        self.step_kind = kinds.steps_of(self._run_kind or kinds.own)
         self._fit_outer(0)
 
     def _keep_the_saved_kind(self) -> None:
         """Runs when a restored state changes how optimizers are classified, as one of a release up to 0.3.0 does."""
-        before = self._step_kind
+        before = self.step_kind
         self._fit_to_the_optimizer()
-        if self._step_kind is not before:
-            self.context.notify(f"note: strategy.optimizer_kind stays {self._step_kind.value}, as the run has begun with it; "
+        if self.step_kind is not before:
+            self.context.notify(f"note: strategy.optimizer_kind stays {self.step_kind.value}, as the run has begun with it; "
                               f"a new run takes {before.value}")  # fmt: skip
 
     def expect_adams_steps(self) -> None:
@@ -187,7 +192,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             return 0.0
         if self.config.momentum_pull:
             return float(self.config.momentum_pull)
-        pulls_by_default = isinstance(self._pulls[0].optimizer, Muon) or bool(self._refines)
+        pulls_by_default = isinstance(self._pulls[0].optimizer, Muon) or bool(self.refines)
         return defaults.PULL if pulls_by_default else 0.0
 
     def _fit_outer(self, number: int) -> None:
@@ -199,7 +204,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         elif self._chooses_outer_step and self._deltas_are_refined:
             self.outer = defaults.for_refined(senders, self.period, total_steps, self._has_adapters)
         elif self._chooses_outer_step:
-            self.outer = defaults.for_fragments(senders, self._step_kind, self.period, total_steps, self._has_adapters)
+            self.outer = defaults.for_fragments(senders, self.step_kind, self.period, total_steps, self._has_adapters)
         elif self.config.sets_outer_step:
             self.outer = self.config.outer
         else:
@@ -216,12 +221,12 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     @property
     def _chooses_outer_step(self) -> bool:
         """Whether the run chooses the outer step itself, usually with a rate above 1. SGD never gets such a step."""
-        return self.config.leaves_outer_step_open and self._step_kind is not Steps.PROPORTIONAL
+        return self.config.leaves_outer_step_open and self.step_kind is not Steps.PROPORTIONAL
 
     @property
     def _deltas_are_refined(self) -> bool:
         """Whether the worker that has begun the run refines its deltas."""
-        return self._step_kind is Steps.NORMALISED and bool(self._refines) and not self.in_16_bits
+        return self.step_kind is Steps.NORMALISED and bool(self.refines) and not self.in_16_bits
 
     @property
     def _errors_fade(self) -> bool:
@@ -280,6 +285,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         """Records the mean's number of senders, for the outer step, and whether the mean lacks this worker's delta."""
         number = fragment.number
         self._senders[0, number] = self._count_senders(number, attendance)
+        self.was_left_out = bool(attendance.left_out)
         if self.backlog is not None:
             self.backlog.note_arrival(number, attendance.left_out)
             return
@@ -449,32 +455,32 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def description(self) -> str:
-        notes = [super().description, self._optimizer_note]
+        notes = [super().description, self.optimizer_note]
         chosen = [f"momentum_pull {self._pull_share:g}"] if self._pull_share else []
         if self._pull_share or self._run_has_pull or self.num_fragments > 1:
             notes.append(", ".join([*chosen, self.outer.description]))
-        notes.append(self._refining_note)
+        notes.append(self.refining_note)
         if self.backlog is not None:
             notes.append("workers train on if a round is late")
         if self._means and self.in_16_bits and self.config.feedback == EF14():
             notes.append("errors do not decay, for the weights have 16 bits")
-        return "; ".join(filter(None, [*notes, self._offload_note]))
+        return "; ".join(filter(None, [*notes, self.offload_note]))
 
     @property
-    def _optimizer_note(self) -> str:
+    def optimizer_note(self) -> str:
         if self._run_kind is None:
             return ""
         adapters = ", with LoRA's adapters" if self._has_adapters and self._chooses_outer_step else ""
-        return f"optimizer_kind {self._step_kind.value}{adapters}"
+        return f"optimizer_kind {self.step_kind.value}{adapters}"
 
     @property
-    def _refining_note(self) -> str:
+    def refining_note(self) -> str:
         if self._refined.refiner is None:
             return ""
         return f"workers make every {refined_steps.STEPS} steps of a round isotropic"
 
     @property
-    def _offload_note(self) -> str:
+    def offload_note(self) -> str:
         why = "" if self.config.offload else ", for the GPU would be short of it"
         return "" if self.state_device is None else f"its state is in the host's memory{why}"
 
@@ -484,11 +490,11 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def _warning_of_the_kind(self) -> str:
-        depends_on_it = self.config.leaves_outer_step_open or bool(self._refines)
+        depends_on_it = self.config.leaves_outer_step_open or bool(self.refines)
         if self._run_kind is None or not (self._run_kind.is_assumed and depends_on_it):
             return ""
         return (
-            f"no small copy of the optimizer could be stepped, so the rounds assume that it is like {self._step_kind.value}: "
+            f"no small copy of the optimizer could be stepped, so the rounds assume that it is like {self.step_kind.value}: "
             "set strategy.optimizer_kind to sgd, adam or muon"
         )
 
@@ -518,7 +524,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             states["senders"] = self._senders
         if self.may_retime:
             states["timetable"] = self.timetable.state
-            states["refines"] = self._refines
+            states["refines"] = self.refines
         if self.num_fragments > 1:
             states["last_means"] = self._overshoot.state
         return super().shared | states

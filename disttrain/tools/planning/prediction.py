@@ -27,7 +27,7 @@ from disttrain.strategies.auto.announcements import link_text
 from disttrain.strategies.auto.decision import BUCKET
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import delays_gradients, late_gradients_of, rounds_of
+from disttrain.strategies.roles import delays_gradients, late_gradients_of, round_engine_of, rounds_of
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.tools.planning.host import ONE_PROCESS, Host
 from disttrain.worlds.hosts import Hosts
@@ -237,8 +237,9 @@ def rehearse(
     portions = portions or portions_of([[(unit, unit.numel) for unit in units] for units in buckets(layout.units)], layout)
     strategy.context.total_steps = steps
     strategy.begin(x, layout, stage)
-    if has_adam and isinstance(strategy, ThinLink):
-        strategy.expect_adams_steps()
+    engine = round_engine_of(strategy)
+    if has_adam and isinstance(engine, ThinLink):
+        engine.expect_adams_steps()
     if (late := late_gradients_of(strategy)) is not None and not steps:
         late.waits_left.fill_(1)  # so that the last step is typical
     gradients = torch.randn_like(x) * 1e-3

@@ -18,6 +18,7 @@ from disttrain.hub.protocol.messages import Record, RunTerms
 from disttrain.hub.store import joining
 from disttrain.recording.summary import summary_lines
 from disttrain.strategies import AutoConfig, ThinLinkConfig
+from disttrain.strategies.roles import round_engine_of
 from disttrain.worlds.timer import Effort
 from tests.hub.protocol.simulated_clock import SettableClock
 from tests.hub.store.memory import Faults, FaultyStore, MemoryObjects, MemoryStore
@@ -82,13 +83,14 @@ class Site:
         settings |= {"steps": STEPS, "join": line, "site_name": f"site{number}", "scheduler": self.scheduler}
         self.exchange = disttrain.attach(self.model, self.optimizer, strategy, **settings)
         self.strategy = self.exchange.attached.strategy
+        self.engine = round_engine_of(self.strategy)
         self.log, self.link = self.strategy.world.log, self.strategy.world.log.connection.store
         self.trained, self.anchors, self.before_step = [], {}, lambda: None
         tick = self.strategy.after_step
 
         def noting_tick():
             tick()
-            self.anchors[self.strategy.steps] = self.strategy.anchor.clone()
+            self.anchors[self.strategy.steps] = self.engine.anchor.clone()
 
         self.strategy.after_step = noting_tick
 
@@ -144,7 +146,7 @@ def test_whenever_rounds_land_anchors_are_equal_and_no_step_counts_twice(run, se
                 site.link.down = is_down
             time.sleep(draw.uniform(0.1, 0.4))
     run.end()
-    history = torch.cat([*sites[0].anchors.values(), sites[0].strategy.anchor])
+    history = torch.cat([*sites[0].anchors.values(), sites[0].engine.anchor])
     at_first = history.gather(0, (history > 1e-5).int().argmax(0, keepdim=True))
     assert (history <= at_first + 1e-5).all(), "a step has raised the anchor in two rounds"
     assert history.max() <= 1 + 1e-5
@@ -234,7 +236,7 @@ def test_a_round_is_late_only_after_the_time_of_the_steps_that_it_was_to_overlap
     run.clock.ahead += 9 * 60
     time.sleep(0.5)
     assert site.exchange.step <= before + 2 * site.strategy.period < STEPS - 1
-    run.clock.ahead += 10 * 60 * (site.strategy.delay + 1)
+    run.clock.ahead += 10 * 60 * (site.engine.delay + 1)
     wait_until(lambda: site.trained[-1] == STEPS - 1)
     site.link.down = False
     run.end()

@@ -12,11 +12,12 @@ from disttrain.driver.attachment import attach
 from disttrain.optim import MuonConfig
 from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
-from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
+from disttrain.strategies import AutoConfig, DDPConfig, Strategy, ThinLinkConfig, roles
 from disttrain.strategies.auto import measuring
 from disttrain.strategies.auto.gradients import SAME_RECIPE
-from disttrain.strategies.auto.strategy import FIRST_STEPS, ExchangeMode
-from disttrain.strategies.roles import idle_zeros
+from disttrain.strategies.auto.strategy import FIRST_STEPS, Auto, ExchangeMode
+from disttrain.strategies.roles import idle_zeros, round_engine_of
+from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
@@ -74,11 +75,37 @@ def pair():
     return Pair
 
 
+def test_it_inherits_from_no_other_strategy():
+    bases = [base for base in Auto.__mro__[1:] if base.__module__.startswith("disttrain.")]
+    assert [base for base in bases if base.__module__ != roles.__name__] == [Strategy]
+    assert not hasattr(Auto, "__getattr__")
+
+
+def test_the_thin_link_that_it_holds_gets_the_runs_context_and_the_workers_work(pair):
+    strategy = pair(1).strategy
+    strategy.work = torch.tensor([3.0, 1.0], dtype=torch.float64)
+    rounds = round_engine_of(strategy)
+    assert type(rounds) is ThinLink
+    assert rounds.context is strategy.context
+    assert rounds.work.tolist() == [3.0, 1.0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_with_gradients_the_logged_norm_follows_the_weights(dtype):
+    replicas = Replicas(nn.Linear(8, 8, dtype=dtype), 2)
+    strategy = AutoConfig(link="100gbit", step_time="1s").build()
+    engine = Engine(replicas, strategy, StackedWorld(2), lambda module: torch.optim.SGD(module.parameters(), lr=1.0))
+    for _ in range(FIRST_STEPS + 3):
+        engine.step(torch.ones_like(replicas.x))
+    assert strategy.gradients_due
+    assert strategy.metrics["anchor_norm"] == pytest.approx(float(replicas.x[0].float().norm()), rel=0.01)
+
+
 @pytest.mark.parametrize("budget", [0.005, 0.015, 0.03, 0.13, 1, 2])
 def test_rounds_fit_any_budget_and_choosing_takes_about_a_second(pair, budget):
     run = pair(budget).train(FIRST_STEPS)
     period, delay = run.rounds
-    sent_bits = 8 * run.strategy._round_bytes / PARAMETERS
+    sent_bits = 8 * run.strategy.rounds._round_bytes / PARAMETERS
     assert sent_bits <= budget * period
     assert period == 8 or budget * period < 1.15 * sent_bits
     assert delay <= period // 7 + 2
@@ -288,7 +315,7 @@ def test_a_state_of_the_time_when_auto_between_sites_was_plain_thin_link_goes_on
     new.load_state_dict(old.state_dict() | dict.fromkeys(ATTACH_STATE.stamp, 2))
     assert new.strategy.steps == 9
     assert torch.equal(new.strategy.x, old.strategy.x)
-    assert torch.equal(new.strategy.anchor, old.strategy.anchor)
+    assert torch.equal(new.strategy.rounds.anchor, old.strategy.anchor)
 
 
 def test_the_speeds_of_uneven_workers_are_summed():

@@ -178,7 +178,7 @@ def test_a_host_may_end_earlier(workers):
 def with_probes(world):
     loop = Loop(world.rank, None)
     loop.train([0])
-    return loop.strategy._probe_the_way_of_gradients(2**18)
+    return loop.strategy._chooser._probe_the_way_of_gradients(2**18)
 
 
 @slow

@@ -41,7 +41,8 @@ def taken_by_auto(module, workers, **settings):
     words = re.search(r"auto has chosen (.*) \(a step", told[0])[1]
     if strategy.gradients_due:
         return dict(CONFIGS[strategy.arrangement["way"]]), words
-    return {"name": "thin_link", "period": strategy.period, "fragments": len(strategy.fragments), "delay": strategy.delay}, words
+    rounds = strategy.rounds
+    return {"name": "thin_link", "period": rounds.period, "fragments": len(rounds.fragments), "delay": rounds.delay}, words
 
 
 @pytest.mark.parametrize(
