@@ -58,7 +58,7 @@ def test_steps_read_tensors_on_the_host_only_where_they_must():
         f"{path.relative_to(PACKAGE)} {node.attr}"
         for path in [
             PACKAGE / "driver/status.py",
-            PACKAGE / "worlds/bounded_mean.py",
+            *(PACKAGE / "worlds" / name for name in ("bounded_mean.py", "peers.py", "staged_mean.py")),
             *(each for folder in IN_EVERY_STEP for each in (PACKAGE / folder).rglob("*.py")),
         ]
         if path.parent.name != "topology"  # a graph's weights are on the host

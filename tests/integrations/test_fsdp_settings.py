@@ -61,11 +61,11 @@ class Program:
         x = torch.randn(8, 5, generator=torch.Generator().manual_seed(100 * step + self.rank)).to(self.dtype)
         (scale * (self.model(x)["output"].float() - x[:, :1]).square().mean()).backward()
 
-    def train(self, before_step=lambda program, step: None, scale=1.0):
+    def train(self, before_step=lambda program, step: None, scale=1.0, steps=3):
         """Returns the change of the weights."""
         first = weights_of(self.model).float()
         with self.undo:
-            for step in range(3):
+            for step in range(steps):
                 before_step(self, step)
                 self.backward(step, scale)
                 self.optimizer.step()
@@ -162,6 +162,20 @@ def with_and_without_the_proof(world):
 
 def test_the_proof_changes_no_result_calls_nothing_of_the_program_and_passes_weights_in_bfloat16(workers):
     workers(4, with_and_without_the_proof)
+
+
+def under_each_strategy(world):
+    weighted = {"strategy": "ddp", "batch_size": 8 * (1 + world.rank // 2)}  # FSDP's own all-reduce cannot weigh the hosts
+    choosing = {"strategy": "auto", "link": "10gbit", "step_time": "1s", "adapts": False}
+    named = [{"strategy": name} for name in ("quantized", "ef21", "econtrol", "compressed", "ddp_cast")]
+    for settings in (*named, {"strategy": "quantized", "bits": 2, "delay": 1}, weighted, choosing):
+        with patch.object(proof, "difference_of", wraps=proof.difference_of) as comparison:
+            Program(world, "attach", partial(summed, 1.0), settings, param_dtype=torch.bfloat16).train(steps=7)
+        assert comparison.call_count == 1, settings
+
+
+def test_every_strategy_that_averages_gradients_is_proven_once_without_a_false_alarm(workers):
+    workers(4, under_each_strategy)
 
 
 def with_hooks(world):
