@@ -48,7 +48,14 @@ class Cells:
 
     def join(self, columns: Sequence[str]) -> str:
         """Returns the texts of the ``columns`` that are not empty, with a blank line between them."""
-        return "\n\n".join(text for text in map(self.text, columns) if text.strip())
+        return "\n\n".join(text for column in columns for text in self._paragraphs(column) if text.strip())
+
+    def _paragraphs(self, column: str) -> list[str]:
+        """Returns the texts in a column, which may be a list of them, such as the passages for a question."""
+        value = self.get(column)
+        if isinstance(value, list) and all(isinstance(each, str) for each in value):
+            return value
+        return [self.text(column)]
 
     def add(self, column: str, value: Any) -> None:
         """Adds a column that is made of others."""

@@ -1,4 +1,4 @@
-"""Reads the rows of a file one by one: JSON lines, a JSON array, CSV, TSV, Parquet, Arrow, or a data set that ``datasets`` saved.
+"""Reads the rows of a file one by one: JSON lines, other JSON, CSV, TSV, Parquet, Arrow, or a data set that ``datasets`` saved.
 
 Memory does not grow with the file, except that a Parquet file inside a compressed one, such as .gz, is unpacked into memory. An
 unreadable row raises a ValueError with the file, the line and the cause. `datasets` is used only for its own formats. For the
@@ -9,11 +9,13 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
+from disttrain.tasks.data.json_shapes import columns_of, is_row_with_id, is_unlinked_turn, may_be_a_turn
 from disttrain.tasks.data.opening import Content, opened, suffix_of
 from disttrain.tasks.huggingface_files import import_extra
 
@@ -24,6 +26,11 @@ KINDS: Mapping[str, Kind] = {
     ".parquet": "parquet",
     ".arrow": "arrow",
 }
+Layout: TypeAlias = Literal["lines", "values", "items", "members"]
+"""What the rows of a JSON file are: its lines, the values that follow each other, the items of arrays, or an object's members."""
+Entry = TypeVar("Entry")
+MOST_COLUMNS = 100
+"""An object with more members, all of which look like rows, is no row itself."""
 LONGEST_ROW = 2**26
 """Characters in a row; a longer one is refused."""
 CHUNK = 2**16
@@ -38,7 +45,7 @@ class FileRow(NamedTuple):
     place: str
     """The file, and the line or row, for messages."""
     values: dict[str, Any]
-    """The values by their columns; empty if a JSON value is not an object."""
+    """The values by their columns; empty if a JSON value is neither an object nor a list of turns."""
     next: int
     """The ``start`` from which :func:`read_rows` yields the rows after this one: a byte offset in JSON lines, else a count."""
     progress: int
@@ -108,9 +115,21 @@ def read_rows(path: Path, start: int = 0, only: str | None = None) -> Iterator[F
         head = content.stream.read(CHUNK).lstrip()
     if kind == "csv" or (kind is None and not head.startswith((b"{", b"["))):
         return islice(_table_rows(path), start, None)
-    if re.match(rb"\[|\{[ \t]*[\r\n]", head):
-        return islice(_json_values(path), start, None)
-    return _json_lines(path, start)
+    layout = _json_layout(path, head, may_hold_conversations=only is None)
+    if layout == "lines":
+        return _json_lines(path, start)
+    return islice(_json_values(path, layout), start, None)
+
+
+def _json_layout(path: Path, head: bytes, may_hold_conversations: bool) -> Layout:
+    """Finds out how a JSON file holds its rows, from its first value. A fault there is left for the reader, which names it."""
+    with opened(path) as content, suppress(ValueError):
+        scanner = _JsonScanner(_text(content, None), path)
+        if head.startswith(b"{") and scanner.holds_rows_with_ids():
+            return "members"
+        if head.startswith(b"[") and may_hold_conversations and scanner.holds_conversations():
+            return "lines" if head.splitlines()[0].rstrip().endswith(b"]") else "values"
+    return "items" if re.match(rb"\[|\{[ \t]*[\r\n]", head) else "lines"
 
 
 def _text(content: Content, newline: str | None) -> io.TextIOWrapper:
@@ -135,10 +154,6 @@ def _lines(content: Content, path: Path, newline: str | None) -> Iterator[str]:
     text.detach()
 
 
-def _object(value: Any) -> dict[str, Any]:
-    return value if isinstance(value, dict) else {}
-
-
 def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
     with opened(path) as content:
         end = content.start  # after a BOM
@@ -152,7 +167,7 @@ def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
             except (ValueError, RecursionError) as error:
                 fault = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
                 raise ValueError(f"{path}, line {number} is not JSON: {fault}{_likely_cause(written)}") from None
-            yield FileRow(f"{path}, line {number}", _object(value), end, content.file.tell())
+            yield FileRow(f"{path}, line {number}", columns_of(value), end, content.file.tell())
 
 
 def _likely_cause(line: str) -> str:
@@ -168,11 +183,11 @@ def _likely_cause(line: str) -> str:
     return next((f" ({cause})" for pattern, cause in causes.items() if re.match(pattern, line)), "")
 
 
-def _json_values(path: Path) -> Iterator[FileRow]:
-    """Yields the objects of an array, or objects that follow each other on several lines each."""
+def _json_values(path: Path, layout: Layout) -> Iterator[FileRow]:
+    """Yields rows that may have several lines each, or share one."""
     with opened(path) as content:
-        for number, (line, value) in enumerate(_JsonScanner(_text(content, None), path).values(), 1):
-            yield FileRow(f"{path}, line {line} (row {number})", _object(value), number, content.file.tell())
+        for number, (line, value) in enumerate(_JsonScanner(_text(content, None), path).values(layout), 1):
+            yield FileRow(f"{path}, line {line} (row {number})", columns_of(value), number, content.file.tell())
 
 
 class _JsonScanner:
@@ -186,20 +201,61 @@ class _JsonScanner:
         self._line = 1
         self._decoder = json.JSONDecoder()
 
-    def values(self) -> Iterator[tuple[int, Any]]:
-        """Yields each value with the line on which it begins. An array is yielded item by item."""
+    def values(self, layout: Layout) -> Iterator[tuple[int, Any]]:
+        """Yields each row with the line on which it begins."""
         while mark := self._next_character():
-            if mark != "[":
+            if mark == "[" and layout == "items":
+                yield from self._entries("]", self._value)
+            elif mark == "{" and layout == "members":
+                yield from ((line, value) for line, _, value in self._entries("}", self._member))
+            else:
                 yield self._value()
-                continue
-            self._advance(self._position + 1)
-            while self._next_character() != "]":
-                yield self._value()
-                if (mark := self._next_character()) not in (",", "]"):
-                    fault = "Expecting ',' or ']'" if mark else "the file ends inside its array, so it may be cut short"
-                    raise ValueError(f"{self._path}, line {self._line} is not JSON: {fault}")
-                self._advance(self._position + (mark == ","))
-            self._advance(self._position + 1)
+
+    def holds_rows_with_ids(self) -> bool:
+        """Whether the text is one object, whose keys are the ids of its rows. It must begin with an object."""
+        self._next_character()
+        count = 0
+        for count, (_, key, value) in enumerate(self._entries("}", self._member), 1):
+            if count > MOST_COLUMNS:
+                return True
+            if not is_row_with_id(key, value) and (value or count == 1):  # an empty row is dropped or refused by itself
+                return False
+        return count > 0 and not self._next_character()
+
+    def holds_conversations(self) -> bool:
+        """Whether the text begins with a list of turns, and goes on. A single array holds rows, even if they are messages."""
+        while self._next_character() == "[":
+            are_whole = set[bool]()
+            for _, item in self._entries("]", self._value):
+                if not may_be_a_turn(item):
+                    return False
+                are_whole.add(is_unlinked_turn(item))
+            if are_whole:
+                return any(are_whole) and bool(self._next_character())
+        return False
+
+    def _entries(self, end: str, read: Callable[[], Entry]) -> Iterator[Entry]:
+        """Yields the entries of the array or object that begins here, until its ``end``."""
+        self._advance(self._position + 1)
+        while self._next_character() != end:
+            yield read()
+            mark = self._next_character()
+            if mark not in (",", end):
+                cut_short = f"the file ends inside its {'array' if end == ']' else 'object'}, so it may be cut short"
+                raise self._not_json(f"Expecting ',' or '{end}'" if mark else cut_short)
+            self._advance(self._position + (mark == ","))
+        self._advance(self._position + 1)
+
+    def _member(self) -> tuple[int, str, Any]:
+        line, key = self._value()
+        if not isinstance(key, str) or self._next_character() != ":":
+            raise self._not_json("Expecting a name in double quotes, and ':'")
+        self._advance(self._position + 1)
+        self._next_character()
+        return line, key, self._value()[1]
+
+    def _not_json(self, fault: str) -> ValueError:
+        return ValueError(f"{self._path}, line {self._line} is not JSON: {fault}")
 
     def _next_character(self) -> str:
         """Skips white space; returns the character after it, or nothing at the end of the file."""

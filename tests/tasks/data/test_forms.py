@@ -43,6 +43,12 @@ def openais_pair(q, a, b):
 
 SAME_ANSWERS = {
     "messages": (lambda q, a, b: {"messages": [user(q), assistant(a)]}, {}, turns),
+    "bare turns": (lambda q, a, b: [user(q), assistant(a)], {}, turns),
+    "passages in a list": (
+        lambda q, a, b: {"QUESTION": q, "CONTEXTS": [b, "", a], "ANSWER": a},
+        {"prompt": ["CONTEXTS", "QUESTION"], "answer": "ANSWER"},
+        lambda q, a, b: {"prompt": f"{b}\n\n{a}\n\n{q}", "completion": a},
+    ),
     "Alpaca": (lambda q, a, b: {"instruction": q, "input": "", "output": a, "text": "not this"}, {}, turns),
     "LLaMA-Factory's parts": (
         lambda q, a, b: {"messages": [user([{"type": "text", "value": q}]) | {"loss_weight": 0.0},
@@ -153,6 +159,11 @@ def test_the_advice_of_a_refusal_keeps_all_columns_of_a_prompt(build, config, an
 def test_a_list_of_columns_that_makes_no_prompt_is_refused(prompt):
     with pytest.raises(ValueError, match="prompt must list one column or more, each once and none of an answer"):
         AnswersConfig(paths=["rows.jsonl"], prompt=prompt)
+
+
+def test_a_broken_turn_in_the_first_bare_list_is_named(build):
+    with pytest.raises(ValueError, match="line 1: messages must be a text, or turns such as"):
+        build([[{"role": "user"}, assistant("Yes.")], [user("Well?"), assistant("No.")]])
 
 
 def test_a_whole_text_is_never_called_an_answer(build):

@@ -46,6 +46,8 @@ FORMATS = {
     "array.json": json.dumps(ROWS, indent=1),
     "array.jsonl": json.dumps(ROWS),
     "objects.json": "\n".join(json.dumps(row, indent=2) for row in ROWS),
+    "ids.json": json.dumps({row["id"]: row for row in ROWS}, indent=4),
+    "ids.jsonl": json.dumps(dict(enumerate(ROWS))),
     "commas.csv": table(","),
     "semicolons.csv": table(";", quoting=csv.QUOTE_ALL),
     "excel.csv": "sep=|\n" + table("|") + "|\n",
@@ -108,6 +110,54 @@ def test_an_array_is_read_as_by_json_wherever_its_chunks_end(tmp_path_factory, o
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rows, "CHUNK", chunk)
         assert read(tmp_path_factory.mktemp("array") / "rows.json", json.dumps(objects, indent=indent)) == objects
+
+
+@pytest.mark.parametrize("chunk", [1, 7, 1000])
+def test_an_object_of_rows_may_be_longer_than_any_row(monkeypatch, chunk):
+    monkeypatch.setattr(rows, "LONGEST_ROW", 200)
+    monkeypatch.setattr(rows, "CHUNK", chunk)
+    many = {f"id{number}": {"text": "x" * (number % 9)} for number in range(150)}
+    assert read("a.json", json.dumps(many)) == list(many.values())
+    with pytest.raises(ValueError, match="line 1 is not JSON: the file ends inside its object"):
+        read("a.json", json.dumps(many)[:-1])
+
+
+ASKED, ANSWERED = {"role": "user", "content": "High water?"}, {"from": "gpt", "value": "At noon."}
+CONVERSATIONS = [[], [ASKED, ANSWERED], [ASKED, ANSWERED, ASKED, ANSWERED]]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\n".join(map(json.dumps, CONVERSATIONS)),
+        "\n".join(json.dumps(each, indent=2) if each else "[\n]" for each in CONVERSATIONS),
+        "\n".join(map(json.dumps, [*CONVERSATIONS[:2], {"messages": CONVERSATIONS[2]}])),
+        "\n".join(map(json.dumps, [{"messages": []}, *CONVERSATIONS[1:]])),
+        json.dumps(CONVERSATIONS),
+        json.dumps(dict(enumerate(CONVERSATIONS))),
+    ],
+    ids=["lines", "indented", "before an object", "after an object", "in an array", "by ids"],
+)
+def test_a_bare_list_of_turns_is_a_conversation(text):
+    assert read("a.jsonl", text) == [{"messages": each} for each in CONVERSATIONS]
+
+
+@pytest.mark.parametrize(
+    ("values", "are_arrays"),
+    [
+        ([{"prompt": ASKED, "completion": ANSWERED}], False),
+        ([{"chosen": CONVERSATIONS[1], "rejected": CONVERSATIONS[2]}], False),
+        ([{"about": {"year": 2011}, "text": "a"}], False),
+        ([{"about": {"year": 2011}}] * 2, False),
+        ([{"prompt": {"0": "a", "1": "b"}, "completion": {"0": "c", "1": "d"}}], False),
+        ([[ASKED, ANSWERED]], True),
+        ([[ASKED | {"id": 1}, ANSWERED | {"parent_id": 1}]] * 2, True),
+        ([ROWS, ROWS], True),
+    ],
+)
+def test_rows_that_only_resemble_those_layouts_stay_as_they_are(values, are_arrays):
+    expected = [row for array in values for row in array] if are_arrays else values
+    assert read("a.json", "\n".join(map(json.dumps, values))) == expected
 
 
 def test_a_column_is_found_in_any_letter_case_and_the_exact_one_first():
