@@ -42,6 +42,7 @@ from disttrain.core.settings.validation import (
 )
 from disttrain.core.versions import CONFIG
 from disttrain.federated import FederatedConfig
+from disttrain.recording.run_folder import fault_of_directory
 from disttrain.recording.shares import read_shares
 from disttrain.recording.yaml import ParsedYaml, read_yaml, write_yaml
 
@@ -232,6 +233,7 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     _read_recorded_shares(settings)
     _fit_the_cohort(settings)
     _keep_one_length(settings)
+    _check_the_directory(settings)
     config = validate(settings, RunConfig)
     if counts_epochs and config.training.epochs is not None and config.federated is None:
         _convert_epochs(settings, config)
@@ -254,6 +256,7 @@ def amended(config: RunConfig, *layers: Sequence[str]) -> RunConfig:
         apply_overrides(settings, overrides)
     name_components(settings, RunConfig)
     _read_recorded_shares(settings)
+    _check_the_directory(settings)
     return validate(settings, type(config))
 
 
@@ -275,6 +278,16 @@ def _keep_one_length(settings: Settings) -> None:
         settings.add_problem(EPOCHS, "steps give the run's length too: remove one of them")
     elif steps_are_typed:
         del settings.tree["training"]["epochs"], settings.origins[EPOCHS]
+
+
+def _check_the_directory(settings: Settings) -> None:
+    """Checks a ``run.directory`` that the user has written. A stored config must open, whatever an earlier release has let in."""
+    key = ("run", "directory")
+    origin = settings.origin(key)
+    is_written = origin == COMMAND_LINE or (origin != DEFAULT and not settings.stamp)
+    fault = fault_of_directory(settings.get(key))
+    if is_written and fault:
+        settings.add_problem(key, f"{settings.get(key)} {fault}")
 
 
 def _convert_epochs(settings: Settings, config: RunConfig) -> None:

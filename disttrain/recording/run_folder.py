@@ -5,6 +5,7 @@ Users' scripts rely on the names of the files. ``metrics.jsonl`` has one record 
 
 import json
 import mmap
+import re
 import secrets
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -77,6 +78,14 @@ TRAINERS_RECORDS = "disttrain_logs"
 """The subfolder of a Trainer's output folder in which ``disttrain.attach`` keeps a run's records."""
 FAILURE_REPORTS = "failure.rank*.json"
 """The pattern of the files in which workers say why they have failed."""
+
+
+def fault_of_directory(directory: object) -> str:
+    """Returns why a text cannot be a run's folder; empty if it can. A URL would become a local folder such as ``s3:``."""
+    if not isinstance(directory, str) or not re.match("[A-Za-z][A-Za-z0-9+.-]+://", directory):
+        return ""
+    return ("is a URL, but a run's folder must be on a disk: name one that outlives this machine, or the folder at which the "
+            "bucket is mounted")  # fmt: skip
 
 
 class RunFolder:

@@ -9,7 +9,7 @@ from hypothesis import given, settings, strategies as st
 
 import disttrain
 from disttrain.compression import EF14, BlockTopK, Identity, Int8, ScaledSign, compressors
-from disttrain.config import ConfigError, RunConfig, difference, dump, load_config, show
+from disttrain.config import ConfigError, RunConfig, amended, difference, dump, load_config, show
 from disttrain.optim import AdamWConfig, MuonConfig, SGDConfig, optimizers
 from disttrain.tasks.models import PlmConfig
 from disttrain.tasks.objectives import NextToken, objectives
@@ -125,6 +125,17 @@ def test_overrides_win(load):
 def test_the_run_is_named_after_the_file(folder, file, name):
     (folder / file).write_text("{}")
     assert load_config(folder / file).config.run.name == name
+
+
+def test_a_url_as_the_runs_folder_is_refused_unless_a_run_has_stored_it(load):
+    written = "run: {directory: gs://bucket/run}"
+    with pytest.raises(ConfigError, match=r"run.yaml:1: run.directory: gs://bucket/run is a URL"):
+        load(written)
+    stored = load(dump(RunConfig.model_validate({"run": {"directory": "gs://bucket/run"}}))).config
+    assert amended(stored, []).run.directory == "gs://bucket/run"
+    with pytest.raises(ConfigError, match="https://host/run is a URL"):
+        amended(stored, ["run.directory=https://host/run"])
+    assert load("{}", "run.directory=runs/12:30").config.run.directory == "runs/12:30"
 
 
 # --- swapping -------------------------------------------------------------------------------------------------------

@@ -160,6 +160,16 @@ def test_mistakes_in_what_was_asked_end_with_code_2_and_one_message(config, tmp_
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.parametrize("program", ["small.yaml", "script.py"])
+def test_a_url_is_refused_as_the_runs_folder(tmp_path, monkeypatch, capsys, program):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / program).write_text("{}")
+    with pytest.raises(SystemExit) as end:
+        main(["train", program, "run.directory=s3://bucket/run"])
+    assert (end.value.code, (tmp_path / "s3:").exists()) == (2, False)
+    assert "s3://bucket/run is a URL, but a run's folder must be on a disk" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

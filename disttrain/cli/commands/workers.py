@@ -202,12 +202,16 @@ def emulate(
 
 
 def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
-    from disttrain.recording.run_folder import unused_directory
+    from disttrain.recording.run_folder import fault_of_directory, unused_directory
 
     if not Path(path).is_file():
         raise UserError(f"{path} does not exist")
     given = [each.removeprefix("run.directory=") for each in arguments if each.startswith("run.directory=")]
-    return Path(os.path.expanduser(given[-1])) if given else unused_directory(Path(path).stem)
+    if not given:
+        return unused_directory(Path(path).stem)
+    if fault := fault_of_directory(given[-1]):
+        raise UserError(f"run.directory={given[-1]} {fault}")
+    return Path(os.path.expanduser(given[-1]))
 
 
 def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
