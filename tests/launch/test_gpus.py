@@ -63,6 +63,14 @@ def test_too_few_gpus_anywhere_are_told_and_all_take_cpus(monkeypatch, capsys, h
         choices(monkeypatch, hosts, "cuda")
 
 
+def test_containers_that_see_the_same_gpu_are_named(monkeypatch):
+    monkeypatch.setattr(start, "own_gpu", lambda info: None)
+    everybody = [{"host": "a", "gpu": "x"}, {"host": "b", "gpu": "y"}, {"host": "c", "gpu": "x"}]
+    world = SimpleNamespace(exchange_metadata=lambda own: everybody, is_newcomer=False)
+    with pytest.raises(UserError, match="but a and c share one GPU: start one worker for each GPU"):
+        choose_device("cuda", world, RankInfo())
+
+
 def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monkeypatch):
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)

@@ -95,12 +95,15 @@ def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
 
 
 def _lack_of_gpus(everybody: list[dict[str, Any]]) -> str:
-    """Describes the first host that has fewer GPUs than workers."""
+    """Describes the first host that has fewer GPUs than workers, or else hosts that see the same GPU, as containers may."""
     workers = Counter(worker["host"] for worker in everybody)
     distinct = {(worker["host"], worker["gpu"]) for worker in everybody if worker["gpu"] is not None}
     gpus = Counter(host for host, _ in distinct)
-    host = next(host for host in workers if gpus[host] < workers[host])
-    return f"{host} has {_counted(gpus[host], 'GPU')} for {_counted(workers[host], 'worker')}"
+    for host in workers:
+        if gpus[host] < workers[host]:
+            return f"{host} has {_counted(gpus[host], 'GPU')} for {_counted(workers[host], 'worker')}"
+    shared, _ = Counter(worker["gpu"] for worker in everybody).most_common(1)[0]
+    return f"{' and '.join(worker['host'] for worker in everybody if worker['gpu'] == shared)} share one GPU"
 
 
 def _counted(count: int, noun: str) -> str:
