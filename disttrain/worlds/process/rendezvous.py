@@ -22,6 +22,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
+import disttrain
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.worlds.process import waiting
@@ -85,10 +86,15 @@ class Rendezvous:
 
     def refuse(self, reason: str) -> UserError:
         """Returns the error for all workers to raise, after a short barrier: the store may end when one worker exits."""
+        self.share_fault(reason)
+        return UserError(reason)
+
+    def share_fault(self, reason: str) -> list[dict[str, Any]]:
+        """Gathers once more, in a form that earlier releases understand too. Returns nothing if a worker has left."""
         self._timeout_seconds = REFUSAL_TIMEOUT_SECONDS
         with suppress(RuntimeError):
-            self.gather({})
-        return UserError(reason)
+            return self.gather({"fault": reason, "interface": None})
+        return []
 
     def _missing_from_handshake(self) -> Iterable[int] | None:
         """Returns the workers that have not confirmed the hash of everybody's random number, or None if all have.
@@ -161,11 +167,12 @@ def connect_hosts(rendezvous: Rendezvous) -> None:
     nccl would otherwise choose by the interfaces' names, whatever the route. An interface that the user has named for one of
     the two serves both: a host's name often leads to a slow network for management.
 
-    If a host cannot reach another one, all workers raise a UserError.
+    If a host cannot reach another one, or has another release of disttrain, all workers raise a UserError.
     """
     first_host = _host_of(rendezvous.store)
     own = route_to(first_host) if first_host else None
-    everybody = rendezvous.gather({"host": socket.gethostname(), "route": own})
+    everybody = rendezvous.gather({"host": socket.gethostname(), "route": own, "release": disttrain.__version__})
+    _refuse_other_releases(rendezvous, everybody)
     routes = [Route(*worker["route"]) for worker in everybody if worker["route"]]
     one_host = len({worker["host"] for worker in everybody}) == 1
     address = own_address(own, routes, one_host)
@@ -179,6 +186,19 @@ def connect_hosts(rendezvous: Rendezvous) -> None:
     interface = None if address is None else interface_of(address)
     if interface:
         os.environ.setdefault(NCCL, exactly(os.environ.get(GLOO) or interface))
+
+
+def _refuse_other_releases(rendezvous: Rendezvous, everybody: Sequence[dict[str, Any]]) -> None:
+    """Compares the releases after the first exchange, because any later one may differ between them."""
+    releases = [worker.get("release", "0.4.0 or earlier") for worker in everybody]
+    other = next((number for number, release in enumerate(releases) if release != releases[0]), None)
+    if other is None:
+        return
+    both = ", ".join(f"{releases[number]} on {everybody[number]['host']}" for number in (0, other))
+    reason = f"workers 0 and {other} differ in disttrain: {both}. Install the same version on every host"
+    if any(worker.keys() == {"interface"} for worker in rendezvous.share_fault(reason)):  # 0.4.0 reads it one exchange later
+        rendezvous.share_fault(reason)
+    raise rendezvous.refuse(reason)
 
 
 def _follow_nccl(rendezvous: Rendezvous, interface: str | None) -> None:
