@@ -80,6 +80,35 @@ def _seconds_after(start: Any, moment: Any) -> float:
     return start.elapsed_time(moment) / 1000
 
 
+class _Compiling:
+    """Knows when this process compiles the kernels of its compressors. Any thread may use it.
+
+    Attributes:
+        seconds: the time that compiling has taken so far.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._starts: list[float] = []
+
+    @property
+    def is_under_way(self) -> bool:
+        return bool(self._starts)
+
+    @contextmanager
+    def during(self) -> Iterator[None]:
+        start = time.perf_counter()
+        self._starts.append(start)
+        try:
+            yield
+        finally:
+            self.seconds += time.perf_counter() - start
+            self._starts.remove(start)
+
+
+compiling = _Compiling()
+
+
 class CodingTime:
     """Remembers when a worker's lanes have run jobs, and when their messages were under way."""
 

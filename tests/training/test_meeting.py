@@ -18,10 +18,13 @@ import disttrain
 from disttrain.config import load_config
 from disttrain.core.errors import UserError
 from disttrain.training.worker.handshake import meet, shared_settings
+from disttrain.worlds.coding_time import compiling
 from disttrain.worlds.process import waiting
+from disttrain.worlds.process.key_value_stores import default_store
 from disttrain.worlds.process.network import Route
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, own_address
+from disttrain.worlds.process.reachability import unreachable
+from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, connect_hosts, own_address
 from disttrain.worlds.process.sharding import divide
 from tests.training.small_run import train, write_config
 from tests.waiting import wait_until
@@ -144,6 +147,30 @@ def test_a_worker_that_waits_names_the_late_one_and_not_those_that_wait_too(work
         assert said.count(" s for worker 2 on c: slow, stuck, or cut off; it gives up after 30 s") == 1
 
 
+def compiles_in_a_job(world, slow_workers):
+    lane = world.lane("gradients")
+
+    def job():
+        if world.rank in slow_workers:
+            with compiling.during():
+                time.sleep(3)
+        return lane.mean(torch.ones(1, 1))
+
+    with patch.object(waiting, "WARN_AFTER_SECONDS", 1.0), contextlib.redirect_stderr(io.StringIO()) as said:
+        waiting.WaitWatch(world, ["a", "b"])
+        world.mean(torch.ones(1, 1))
+        lane.start(job).take()
+    return said.getvalue()
+
+
+@pytest.mark.parametrize("slow_workers", [[0, 1], [1]])
+def test_a_worker_that_compiles_says_so_and_nobody_blames_the_network(workers, slow_workers):
+    for rank, said in enumerate(workers(2, compiles_in_a_job, slow_workers)):
+        assert "network" not in said
+        assert said.count(f"worker {rank} is compiling its compressor") == (rank in slow_workers)
+        assert ("for worker 1 on b: slow" in said) == (rank not in slow_workers)
+
+
 def waits_for_a_sharded_worker(world):
     leaders = divide(world, ["a", "b", "b"], world.timeout).leaders
     if leaders is None:
@@ -204,6 +231,26 @@ def test_restarted_workers_hear_nothing_of_their_earlier_start():
         for thread in threads:
             thread.join()
         assert received == dict.fromkeys(range(2), [{"start": number}] * 2)
+
+
+def meets_another_release(world, theirs):
+    """Worker 1 begins as the releases before 0.5.0 did, which look for a ``fault`` in the second exchange or the third."""
+    rendezvous = Rendezvous(default_store(), world.rank, range(2), timedelta(seconds=30))
+    if world.rank == 0:
+        return refusal(connect_hosts, rendezvous)
+    rendezvous.gather({"host": "forgotten", "route": None} | theirs)
+    if theirs:
+        return rendezvous.gather({})[0]["fault"]
+    assert not any(worker["interface"] for worker in rendezvous.gather({"interface": None}))
+    return unreachable(rendezvous.gather, "lo")
+
+
+@pytest.mark.parametrize(("theirs", "named"), [({}, "0.4.0 or earlier"), ({"release": "9.1.0"}, "9.1.0")])
+def test_a_host_with_another_release_is_named_on_both_hosts(workers, theirs, named):
+    ours, other = workers(2, meets_another_release, theirs)
+    assert f"workers 0 and 1 differ in disttrain: {disttrain.__version__} on " in ours
+    assert f", {named} on forgotten. Install the same version on every host" in ours
+    assert other == ours
 
 
 def test_the_first_host_takes_the_address_at_which_it_was_reached_or_else_its_route_back(monkeypatch):

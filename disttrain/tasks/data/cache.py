@@ -8,7 +8,6 @@ be deleted at any time.
 
 import hashlib
 import json
-import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +17,7 @@ from typing import IO, Any, TypeAlias
 
 import numpy as np
 
+from disttrain.core import user_cache
 from disttrain.core.disk import sha256_of_file
 from disttrain.core.log import logger
 from disttrain.core.versions import Format
@@ -32,8 +32,7 @@ Write: TypeAlias = Callable[[Mapping[str, IO[bytes]]], ExampleSummary]
 
 def cache_folder() -> Path:
     """Returns the folder of all entries."""
-    home = os.environ.get("XDG_CACHE_HOME", "")
-    return Path(home if os.path.isabs(home) else os.path.expanduser("~/.cache"), "disttrain", "examples")
+    return user_cache.cache_folder("examples")
 
 
 def cached(metadata: Mapping[str, Any], write: Write) -> EncodedExamples:

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from disttrain.core.log import logger
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.coding_time import compiling
 from disttrain.worlds.process.key_value_stores import PrefixStore, default_store
 
 WARN_AFTER_SECONDS = 10.0
@@ -84,6 +85,7 @@ class WaitWatch:
         self._limit = "" if world.timeout is None else f"; it gives up after {world.timeout.total_seconds():g} s"
         self._store = PrefixStore("disttrain/waits", default_store())
         self._has_own_connection = False
+        self._has_told_of_compiling = False
         self._poller: threading.Thread | None = None
         self._counters: dict[int, bytes] = {}
         self._changed_at: dict[int, float] = {}
@@ -101,6 +103,9 @@ class WaitWatch:
                 if min(waited, now - looked_at) >= WARN_AFTER_SECONDS:
                     logger.warning(f"worker {self._number} has stood still for {now - looked_at:.0f} s: {FROZEN}")
             looked_at = now
+            if compiling.is_under_way:  # the worker waits for itself, and the others wait for it
+                awake_since = now
+                self._tell_of_compiling(waited)
             waited = min(waited, now - awake_since)
             if waited >= WARN_AFTER_SECONDS:
                 self._warn(waited, now)
@@ -109,6 +114,11 @@ class WaitWatch:
                 self._poller = threading.Thread(target=self._poll_store, daemon=True)  # it hangs if the first host is cut off
                 self._poller.start()
             time.sleep(WARN_AFTER_SECONDS / POLLS)
+
+    def _tell_of_compiling(self, waited: float) -> None:
+        if waited >= WARN_AFTER_SECONDS and not self._has_told_of_compiling:
+            self._has_told_of_compiling = True
+            logger.info(f"worker {self._number} is compiling its compressor, which later starts on this host need not do")
 
     def _waited(self) -> float | None:
         """Returns the seconds of the present wait; None once the world is gone."""
