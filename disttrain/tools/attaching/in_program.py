@@ -1,14 +1,11 @@
 """The wrappers that run inside the user's program. Each gets the original function first. `startup/` installs them."""
 
-import io
-import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from disttrain.core.errors import UserError, ending_with_the_message
+from disttrain.core.errors import UserError
 from disttrain.integrations.attach import attach
 from disttrain.integrations.unwrapping import SHARDED
 from disttrain.tools.attaching.instructions import Instructions
@@ -19,7 +16,6 @@ from disttrain.tools.programs.presence import (
     refuse_absent_processes,
     reminding_of_the_other_hosts,
 )
-from disttrain.tools.programs.trial import ProgramTrial
 from disttrain.tools.programs.watch import Guest, ModelWatch
 from disttrain.worlds.process.rendezvous import prepare_gloo
 
@@ -75,31 +71,3 @@ class InAttachedProgram(InProgram):
     def _leave_a_receipt(self) -> None:
         with suppress(FileNotFoundError):  # a launcher has started this process on another host
             self._instructions.receipt.touch()
-
-
-class InProfiledProgram(InProgram):
-    def __init__(self, instructions: Instructions) -> None:
-        self._trial = ProgramTrial(instructions.results, instructions.ended, instructions.shards_inside_hosts)
-        self._process = os.getpid()
-        super().__init__(self._trial)
-
-    def save(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if os.getpid() == self._process:  # a data loader's worker saves no model
-            self._trial.before_saving()
-        return original(*args, **kwargs)
-
-    def save_by_torch(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Lets torch write into memory, as it does whenever a tensor is pickled."""
-        target = args[1] if len(args) > 1 else kwargs.get("f")
-        return original(*args, **kwargs) if isinstance(target, io.BytesIO) else self.save(original, *args, **kwargs)
-
-
-@cache
-def _in_program(text: str) -> InProgram:
-    instructions = Instructions.from_text(text)
-    return InAttachedProgram(instructions) if instructions.verb == "attach" else InProfiledProgram(instructions)
-
-
-def call(instructions: str, wrapper: str, /, *args: Any, **kwargs: Any) -> Any:
-    with ending_with_the_message():
-        return getattr(_in_program(instructions), wrapper)(*args, **kwargs)

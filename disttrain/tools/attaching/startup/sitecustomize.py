@@ -89,7 +89,7 @@ def _in_program() -> ModuleType:
     except ModuleNotFoundError:
         sys.stderr.write(f"disttrain: the command trains with {sys.executable}, which lacks disttrain: install it there\n")
         sys.exit(2)
-    return import_module("disttrain.tools.attaching.in_program")
+    return import_module("disttrain.tools.attaching.dispatch")
 
 
 def _follow_the_instructions() -> None:

@@ -1,0 +1,20 @@
+"""Passes a call from `startup/` to the wrappers of the command that has started this program."""
+
+from functools import cache
+from typing import Any
+
+from disttrain.core.errors import ending_with_the_message
+from disttrain.tools.attaching.in_profiled_program import InProfiledProgram
+from disttrain.tools.attaching.in_program import InAttachedProgram, InProgram
+from disttrain.tools.attaching.instructions import Instructions
+
+
+@cache
+def _in_program(text: str) -> InProgram:
+    instructions = Instructions.from_text(text)
+    return InAttachedProgram(instructions) if instructions.verb == "attach" else InProfiledProgram(instructions)
+
+
+def call(instructions: str, wrapper: str, /, *args: Any, **kwargs: Any) -> Any:
+    with ending_with_the_message():
+        return getattr(_in_program(instructions), wrapper)(*args, **kwargs)
