@@ -7,11 +7,9 @@ A *component* is a section whose ``name`` chooses a class, such as ``optimizer``
 format at the top of a config that a run has stored. In this file, a *notice* is a message for the user.
 """
 
-import importlib
 import math
 import os
 import re
-import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,22 +19,19 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from disttrain.config.overrides import import_modules, override
 from disttrain.config.schema import RunConfig
-from disttrain.core.component import ComponentConfig, classes_at
+from disttrain.core.component import classes_at
 from disttrain.core.errors import users_mistakes
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.settings.paths import Origin, difference, dotted, leaves
 from disttrain.core.settings.validation import (
-    BARE_NAME,
     COMMAND_LINE,
     DEFAULT,
-    M,
     Settings,
-    error_of,
     fill_in_name,
-    is_component,
     name_components,
     validate,
 )
@@ -44,9 +39,8 @@ from disttrain.core.versions import CONFIG
 from disttrain.federated import FederatedConfig
 from disttrain.recording.run_folder import fault_of_directory
 from disttrain.recording.shares import read_shares
-from disttrain.recording.yaml import ParsedYaml, read_yaml, write_yaml
+from disttrain.recording.yaml import read_yaml, write_yaml
 
-Keys = tuple[str, ...]
 STEPS, EPOCHS = ("training", "steps"), ("training", "epochs")
 STAMP = "# written by disttrain {release}, format {format}\n"
 STAMP_PATTERN = re.compile(r"(?:#.*\n)*?# written by disttrain (?P<release>\S+), format (?P<format>[0-9]{1,9})\r?\n")
@@ -98,79 +92,8 @@ def _upgrade(settings: Settings, path: str | os.PathLike[str]) -> None:
 
 
 def apply_overrides(settings: Settings, overrides: Sequence[str]) -> None:
-    """Applies every override ``a.b=value`` to ``settings``.
-
-    Overriding a component's ``name`` gives it the new class's defaults. The file's settings for the old class are dropped, with a
-    notice, except those that both classes list in ``lasting``, such as a tokenizer and its revision. These belong together, so
-    overriding one of them drops the others too.
-    """
-    given: dict[Keys, ParsedYaml] = {}
-    for text in overrides:
-        key, equals, value = text.partition("=")
-        keys = tuple(key.split("."))
-        if BARE_NAME.fullmatch(value) and is_component(keys, settings.tree, RunConfig):
-            keys = (*keys, "name")
-        if not (equals and all(keys) and key.isprintable()):
-            settings.add_problem((text,), "not an override; write section.key=value", COMMAND_LINE)
-        elif same := [other for other in given if all(a == b for a, b in zip(keys, other, strict=False))]:
-            # The keys are equal, or one is a section that contains the other.
-            settings.add_problem(keys, f"given twice, first as {dotted(same[0])}", COMMAND_LINE)
-        else:
-            given[keys] = read_yaml(value, keys, lambda line: COMMAND_LINE)
-            settings.problems += given[keys].problems
-    for keys, reading in given.items():
-        if keys[-1] == "name" and keys[:-1] in settings.components:
-            _drop_other_class(settings, keys[:-1], reading.value, given)
-    for keys, reading in given.items():
-        _set(settings, keys, reading)
-
-
-def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Collection[Keys]) -> None:
-    """Empties a component's section if the file wrote it for another class than ``name``. A notice lists the lost settings."""
-    written = settings.get(section)
-    old = (written or {}).get("name")
-    if old in (None, name):  # None: the section names no class, or was dropped with an enclosing component
-        return
-    lasting = _lasting(classes_at(section, settings.tree, RunConfig), name)
-    kept = {} if any((*section, key) in given for key in lasting) else {key: written[key] for key in lasting if key in written}
-    origins = {(*section, key): settings.origin((*section, key)) for key in kept}
-    if dropped := [key for key in written if (*section, key) not in given and key not in kept]:
-        settings.notices.append(
-            f"{dotted(section)}.name={name} replaces {old}, so its settings no longer apply: {', '.join(dropped)} "
-            f"({settings.origin(section)})"
-        )
-    written.clear()
-    _forget_origins_inside(settings, section)
-    written |= kept
-    settings.origins |= origins | {section: COMMAND_LINE}
-
-
-def _lasting(classes: Sequence[type], name: Any) -> list[str]:
-    """Returns the settings that stay if ``name`` replaces the one class among ``classes``."""
-    if len(classes) != 1 or not issubclass(old := classes[0], ComponentConfig) or not old.lasting:
-        return []
-    return [key for key in old.lasting if name in old.registry.names() and key in old.registry[name].lasting]
-
-
-def _set(settings: Settings, keys: Keys, reading: ParsedYaml) -> None:
-    section = settings.tree
-    for depth, key in enumerate(keys[:-1], start=1):
-        outer = keys[:depth]
-        if section.get(key) is None:
-            section[key] = {}
-            settings.origins[outer] = COMMAND_LINE
-        section = section[key]
-        if not isinstance(section, dict):
-            settings.add_problem(keys, f"{dotted(outer)} is not a section ({settings.origin(outer)})", COMMAND_LINE)
-            return
-    section[keys[-1]] = reading.value
-    _forget_origins_inside(settings, keys)
-    settings.origins |= reading.origins | {keys: COMMAND_LINE}
-
-
-def _forget_origins_inside(settings: Settings, section: Keys) -> None:
-    for path in [path for path in settings.origins if path[: len(section)] == section and path != section]:
-        del settings.origins[path]
+    """Applies every override ``a.b=value`` to the ``settings`` of a run."""
+    override(settings, overrides, RunConfig)
 
 
 @dataclass(frozen=True)
@@ -223,7 +146,7 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     _upgrade(settings, path)
     imports = [each for each in overrides if each.startswith("imports=")]
     apply_overrides(settings, imports)
-    _import_modules(settings, str(Path(path).absolute().parent))
+    import_modules(settings, str(Path(path).absolute().parent))
     name_components(settings, RunConfig)  # an override of `name` must know the class that it replaces
     apply_overrides(settings, [each for each in overrides if each not in imports])
     name_components(settings, RunConfig)  # for the sections that the overrides have added
@@ -258,15 +181,6 @@ def amended(config: RunConfig, *layers: Sequence[str]) -> RunConfig:
     _read_recorded_shares(settings)
     _check_the_directory(settings)
     return validate(settings, type(config))
-
-
-def from_overrides(overrides: Sequence[str], model: type[M]) -> M:
-    """Returns the defaults of ``model`` with overrides, where there is no file. Raises a ConfigError with every mistake."""
-    settings = Settings()
-    apply_overrides(settings, overrides)
-    _import_modules(settings)
-    name_components(settings, model)
-    return validate(settings, model)
 
 
 def _keep_one_length(settings: Settings) -> None:
@@ -358,21 +272,6 @@ def with_defaults(tree: Mapping[str, Any], model: type[BaseModel] = RunConfig) -
 
 def _tree(config: RunConfig) -> dict[str, Any]:
     return config.model_dump(mode="json")
-
-
-def _import_modules(settings: Settings, *folders: str) -> None:
-    """Imports the modules that the config names. A failure ends loading: without a module, other names look like mistakes."""
-    sys.path += [each for each in dict.fromkeys([os.getcwd(), *folders]) if each not in sys.path]
-    importlib.invalidate_caches()
-    names, known = settings.tree.get("imports"), len(settings.problems)
-    for index, name in enumerate(names if isinstance(names, list) else []):
-        try:
-            importlib.import_module(str(name))
-        except (Exception, SystemExit) as error:  # a user's module may do anything while it is imported
-            reason = " ".join(str(error).split())
-            settings.add_problem(("imports", index), f"{name} cannot be imported: {type(error).__name__}: {reason}")
-    if len(settings.problems) > known:
-        raise error_of(settings)
 
 
 def _origins(settings: Settings, config: RunConfig) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from disttrain.config.load import from_overrides
+from disttrain.config.overrides import from_overrides
 from disttrain.core.component import Config
 from disttrain.optim import OptimizerConfig
 from disttrain.strategies import AutoConfig, StrategyConfig
