@@ -3,12 +3,10 @@
 A *site*, or sharded worker, is the processes that hold one copy of the model together, usually those of one host. FSDP exchanges
 inside a site, and the strategy between sites. `meshes.py` finds the sites, and picks one of these classes.
 
-They add to `driver/sharded/` what a user's loop needs: *roll calls*, by which a site whose loop has ended learns of the others'
-further exchanges (`driver/roll_call.py`).
+They add to `driver/sharded/` the refusals and warnings that a loop with ``attach`` needs.
 """
 
 from collections.abc import Callable
-from functools import partial
 
 from torch import nn
 from torch.optim import Optimizer
@@ -19,7 +17,6 @@ from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.copies import averages_of
 from disttrain.driver.model_state.weights import Take
-from disttrain.driver.roll_call import RollCall
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart, part_for
@@ -30,7 +27,7 @@ from disttrain.integrations.request import Request
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.several import members_of
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import counted_steps, send_all_late_gradients
+from disttrain.strategies.roles import counted_steps
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.site_world import SiteWorld
@@ -52,44 +49,11 @@ class PlainFSDP(ShardedWeights):
 class FixedSite(SiteWeights):
     """The weights of one of several sharded workers."""
 
-    _last_roll = 0  # the step of the last roll call
-
-    def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
-        super().serve_a_script(also_exchanges)
-        self._also_exchanges = also_exchanges
-        self._roll = RollCall(self._site_world, compares=False, before_waiting=partial(send_all_late_gradients, self.strategy))
-        return True
-
-    # --- a step ------------------------------------------------------------------------------------------------------
-
     def begin_step(self, steps_made: int) -> None:
         if self._writes.was_loaded and counted_steps(self.strategy):
             raise UserError("weights were loaded in the middle of a run of sharded sites, whose rounds would undo that: load "
                             "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
         super().begin_step(steps_made)
-
-    def _call_the_roll(self, step: int) -> None:
-        """Signals to sites whose loops have ended that this one exchanges in ``step``. Only a step's first call counts.
-
-        It must precede the exchange, be that of gradients or of a round.
-        """
-        if step != self._last_roll and (self.strategy.exchange_due or self._also_exchanges(step)):
-            self._last_roll = step
-            self._roll.go_on(step)
-
-    def before_exchange(self, step: int) -> None:
-        super().before_exchange(step)
-        self._call_the_roll(step)
-
-    def before_step(self, step: int) -> bool:
-        self._call_the_roll(step)
-        return super().before_step(step)
-
-    # --- the end -----------------------------------------------------------------------------------------------------
-
-    def catch_up(self, steps: Callable[[], int], skip_step: Callable[[], None]) -> None:
-        self._refuse_unlike_starts(steps())
-        self._roll.catch_up(steps, skip_step)
 
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
         super().merge(catch_up, take)

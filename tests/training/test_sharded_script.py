@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,7 +16,9 @@ from torch.utils.data import TensorDataset
 from disttrain import Run
 from disttrain.core.dtensors import gathered
 from disttrain.core.errors import UserError
+from disttrain.core.log import logger
 from disttrain.hub.store.joining import new_line
+from disttrain.worlds.process import waiting
 from tests.training.host_runs import SHARDED, distance, records
 from tests.training.script_models import Blocks, Experts, needs_unused_parameters
 
@@ -109,6 +112,58 @@ def test_a_fixed_run_names_sharding_as_the_cause_of_a_refusal(launched, config, 
     for message in launched(2, refusal_in_the_second_step, config, tmp_path / "run", mistake):
         assert "elastic" not in message
         assert "sharded" in message
+
+
+def ends_early_on_the_second_host(config, folder, strategy, host_size):
+    rank = int(os.environ["RANK"])
+    os.environ.update(LOCAL_RANK=str(rank % host_size), LOCAL_WORLD_SIZE=str(host_size), GLOO_SOCKET_IFNAME="lo")
+    overrides = [SHARDED, f"strategy={strategy}", "training.gradient_accumulation=1", "training.steps=12", "launch.timeout=60s"]
+    run = Run.from_config(config, [f"run.directory={folder}", *overrides])
+    model, optimizer = run.prepare(Blocks())
+    for (x,) in run.shard(TensorDataset(torch.randn(40, 5, generator=torch.Generator().manual_seed(1)))):
+        if rank >= host_size and run.step == 5:
+            break
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        run.record(1.0)
+    run.finish()
+
+
+@pytest.mark.parametrize(
+    ("strategy", "host_size"),
+    [
+        ("{name: co2, period: 2}", 1),
+        *(
+            pytest.param(each, 2, marks=pytest.mark.slow)
+            for each in ("{name: co2, period: 2}", "{name: quantized}", "{name: econtrol, delay: 1}", "{name: gossip}")
+        ),
+    ],
+)
+def test_a_host_whose_loop_ends_early_stands_in_until_the_others_have_ended(launched, config, tmp_path, strategy, host_size):
+    launched(2 * host_size, ends_early_on_the_second_host, config, tmp_path / "run", strategy, host_size)
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert (summary["status"], summary["steps"]) == ("finished", 12)
+    assert all(each.isfinite().all() for each in load_file(tmp_path / "run/model.safetensors").values())
+
+
+def ends_early_inside_a_worker(config, folder):
+    """The first process is late in place of training on, in which it would hang."""
+    run = Run.from_config(config, [f"run.directory={folder}", SHARDED, "training.gradient_accumulation=1"])
+    model, optimizer = run.prepare(Blocks())
+    model(torch.ones(4, 5)).sum().backward()
+    optimizer.step()
+    run.record(1.0)
+    time.sleep(2 if run.is_main else 0)
+    with patch.object(waiting, "WARN_AFTER_SECONDS", 1.0), patch.object(logger, "warning") as warning:
+        run.finish()
+    return str(warning.call_args_list)
+
+
+def test_a_process_that_leaves_the_loop_before_the_rest_of_its_worker_names_the_cause(launched, config, tmp_path):
+    late, early = launched(2, ends_early_inside_a_worker, config, tmp_path / "run")
+    assert "has left its loop after 1 of 8 steps, and others that share its sharded model have not" in early
+    assert "has left its loop" not in late
 
 
 def three_runs(config, folder, overrides):

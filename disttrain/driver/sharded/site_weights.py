@@ -14,6 +14,7 @@ may load its best weights after the last step, and the sites then compare hashes
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from disttrain.core.versions import ATTACH_STATE
 from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
+from disttrain.driver.roll_call import RollCall
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.delegated_state import StateWithADelegate
 from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
@@ -38,7 +40,7 @@ from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.strategies.anywhere import runs_anywhere
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.restoring import rearrange
-from disttrain.strategies.roles import HasStatesByParameter, counted_steps
+from disttrain.strategies.roles import HasStatesByParameter, counted_steps, send_all_late_gradients
 from disttrain.worlds.drift import Drift, samples_of
 from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.site_world import SiteWorld
@@ -60,6 +62,8 @@ class SiteWeights(ShardedWeights):
         self.part = part
         self._site_world = world
         self._must_compare_starts = False  # whether _refuse_unlike_starts() has yet to compare the sites
+        self._roll: RollCall | None = None
+        self._last_roll = 0  # the step of the last roll call
         self._writes = ShardWrites(module, lambda: part.model.shards, self.undo)
         part.model.after_writing = self._writes.after_a_move
         self._state: StateOfShards | DividedState
@@ -79,9 +83,16 @@ class SiteWeights(ShardedWeights):
             raise
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
-        """Turns on the check that all sites start alike, as a user's script may load any weights."""
+        """Turns on the check that all sites start alike, as a user's script may load any weights.
+
+        The sites also get *roll calls*, by which one whose loop has ended learns of the others' further exchanges.
+        """
         self._must_compare_starts = self.world.size > 1
-        return False
+        if self.world.size > 1:
+            self._also_exchanges = also_exchanges
+            send = partial(send_all_late_gradients, self.strategy)
+            self._roll = RollCall(self._site_world, compares=False, before_waiting=send)
+        return self._roll is not None
 
     def live(self) -> AbstractContextManager[None]:
         return self.part.live()
@@ -112,6 +123,16 @@ class SiteWeights(ShardedWeights):
     def before_exchange(self, step: int) -> None:
         """Compares the starts already in backward, where gradients may leave before the first step."""
         self._refuse_unlike_starts(step - 1)
+        self._call_the_roll(step)
+
+    def _call_the_roll(self, step: int) -> None:
+        """Signals to sites whose loops have ended that this one exchanges in ``step``. Only a step's first call counts.
+
+        It must precede the exchange, be that of gradients or of a round.
+        """
+        if self._roll is not None and step != self._last_roll and (self.strategy.exchange_due or self._also_exchanges(step)):
+            self._last_roll = step
+            self._roll.go_on(step)
 
     def _refuse_unlike_starts(self, steps_made: int) -> None:
         """Raises a UserError if fixed sites start from different weights or steps.
@@ -142,6 +163,7 @@ class SiteWeights(ShardedWeights):
 
     def before_step(self, step: int) -> bool:
         """The default ``before_step`` of a strategy does nothing, so no weights are fetched for it."""
+        self._call_the_roll(step)
         overrides_before_step = type(self.strategy).before_step is not Strategy.before_step
         with self._live_for_a_users_strategy() if overrides_before_step else nullcontext():
             return self.strategy.before_step()
@@ -160,6 +182,11 @@ class SiteWeights(ShardedWeights):
         return self.live() if runs_anywhere(self.strategy) else nullcontext()
 
     # --- evaluating and ending ---------------------------------------------------------------------------------------
+
+    def catch_up(self, steps: Callable[[], int], skip_step: Callable[[], None]) -> None:
+        if self._roll is not None:
+            self._refuse_unlike_starts(steps())
+            self._roll.catch_up(steps, skip_step)
 
     @contextmanager
     def keeping_loaded_weights(self) -> Iterator[None]:

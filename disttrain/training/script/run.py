@@ -5,6 +5,7 @@ import math
 import os
 import socket
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from itertools import count
@@ -40,6 +41,7 @@ from disttrain.training.worker.own_data import count_by_samples
 from disttrain.training.worker.session import Session
 from disttrain.training.worker.settling import settle_strategy
 from disttrain.worlds.lane_rules import tensors_in
+from disttrain.worlds.process import waiting
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
 
@@ -294,7 +296,23 @@ class Run(Session):
         """Takes part in the exchanges of workers that still train. Every worker does that once, at the end of its own loop."""
         if not self._caught_up:
             self._caught_up = True
+            self._meet_the_other_shards()
             self.attached.catch_up(self._empty_step)
+
+    def _meet_the_other_shards(self) -> None:
+        """Waits for the processes with which this one shares a model. If they train on, FSDP hangs, and says nothing of why."""
+        if self.world.site.size == 1 or self.step >= self.stopping.at:
+            return
+        text = (
+            f"a process has left its loop after {self.step} of {self.stopping.at} steps, and others that share its sharded model "
+            "have not. FSDP needs them all in every step: give them equally many batches, or end by run.stop()"
+        )
+        reminder = threading.Timer(waiting.WARN_AFTER_SECONDS, logger.warning, [text])
+        reminder.start()
+        try:
+            self.world.site.any(False)
+        finally:
+            reminder.cancel()
 
     def _empty_step(self) -> None:
         """Makes and records a step without data, because workers that still train wait for this one."""
