@@ -9,8 +9,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import disttrain
 from disttrain.config import ConfigError, LoadedConfig, RunConfig
-from disttrain.config.load import OWN_SECTIONS, STAMP
+from disttrain.config.load import OWN_SECTIONS, STAMP, STAMP_PATTERN
 from disttrain.config.published import load_published
 from disttrain.core.errors import UserError
 from disttrain.core.forwarding import legacy
@@ -125,6 +126,7 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
         except UserError as error:
             if "data.paths" not in named and "data.paths" in str(error):
                 raise UserError('name this site\'s data after the line, such as "data.paths=[ours.jsonl]"') from None
+            _refuse_a_later_release(published, error)
             raise
     settings = _settings(loaded.config)
     for key, value in _flat(tree).items():  # an override of a whole section replaces the fixed keys in it too
@@ -137,6 +139,15 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     for notice in loaded.notices:
         logger.info(f"note: {notice}")
     return loaded.config
+
+
+def _refuse_a_later_release(published: str, error: UserError) -> None:
+    """Names the owner's release if that is the likely cause of an ``error``. Terms that this release understands are used."""
+    stamp = STAMP_PATTERN.match(published)
+    if stamp and int(stamp["format"]) > CONFIG.version and str(error).startswith("the run's config"):
+        release = stamp["release"][:40].encode("unicode_escape").decode()
+        raise UserError(f"the run's owner has disttrain {release}, and this site has {disttrain.__version__}: install the "
+                        f"owner's release. This one cannot read {error}") from None  # fmt: skip
 
 
 def _refuse_files(settings: Mapping[str, Any], named: Sequence[str]) -> None:

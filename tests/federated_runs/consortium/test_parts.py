@@ -85,6 +85,13 @@ def test_every_setting_with_free_text_is_known_to_name_a_file_or_not():
     }
 
 
+def test_a_site_that_cannot_read_the_terms_of_a_later_release_names_it(here):
+    stamp = "# written by disttrain 9.1.0, format 999\n"
+    assert terms.at_a_site(stamp + "federated: {rounds: 3}", []).federated.rounds == 3
+    with pytest.raises(UserError, match=r"owner has disttrain 9\.1\.0, and this site has .*federated\.newer: unknown key"):
+        terms.at_a_site(stamp + "federated: {newer: 3}", [])
+
+
 def test_the_owner_chooses_neither_a_sites_data_nor_its_folder_nor_a_tracker(here):
     published = TINY.replace("report: false", "wandb: {project: theirs}") + "run: {directory: patients}"
     with pytest.raises(UserError, match="name this site's data"):
