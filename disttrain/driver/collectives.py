@@ -143,13 +143,15 @@ FORMULAS: dict[str, Callable[..., Sent]] = {
 }
 _inside = threading.local()  # marks a thread that is in a collective: some call others, which must not count again
 # The arguments of each open counting(). Only the newest counts.
-_counters: list[tuple[Traffic, Callable[[], None]]] = []
+_counters: list[tuple[Traffic, Callable[[int], None]]] = []
 _watchers: list[Callable[[], None]] = []
 _wrappers = ExitStack()
 
 
-def counting(traffic: Traffic, before: Callable[[], None] = lambda: None) -> AbstractContextManager[None]:
-    """Context that adds the bytes and the waiting of third-party collectives to ``traffic``, and calls ``before`` ahead of each.
+def counting(traffic: Traffic, before: Callable[[int], None] = lambda _: None) -> AbstractContextManager[None]:
+    """Context that adds the bytes and the waiting of third-party collectives to ``traffic``.
+
+    ``before`` is called ahead of each, with the bytes that it will send.
 
     Calls from disttrain's own modules are left out, because a ``World`` (a strategy's process group) counts its own traffic.
     So are FSDP's, which stay inside a worker.
@@ -196,8 +198,8 @@ def _call_and_count(formula: Callable[..., Sent], collective: Callable[..., Any]
         if not _counters:
             return collective(*args, **kwargs)
         traffic, before = _counters[-1]
-        before()
         tensor, wire_bytes = formula(*args, **kwargs)
+        before(wire_bytes)
         traffic.add(_bytes(tensor), wire_bytes)
         with traffic.waiting(tensor.device, "the script's own collective"):
             return collective(*args, **kwargs)

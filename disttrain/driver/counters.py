@@ -5,6 +5,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
+from disttrain.driver.gain import ExchangeTimes
+from disttrain.worlds.coding_time import compiling
 from disttrain.worlds.timer import StepTimer
 
 
@@ -26,6 +28,7 @@ class RunClock:
         self._exposed_before = 0.0
         self._coding_before = 0.0
         self._causes_before: dict[str, float] = {}
+        self._bytes_before = 0
         self.start(0)
 
     def start(self, step: int) -> None:
@@ -35,6 +38,18 @@ class RunClock:
         self._started = self._logged_at = self._timer.clock()
         self._logged_step = step
         self._logged_tokens = self.tokens
+        self._compiled_before = compiling.seconds
+
+    @property
+    def ratio_of_this_start(self) -> float:
+        """The share of the run's bytes that were sent since this process has started."""
+        sent = self._traffic.wire_bytes
+        return 1 - self._bytes_before / sent if sent > self._bytes_before else 1.0
+
+    def exchange_times(self, steps: int) -> ExchangeTimes:
+        """Returns the times of this start of the run alone, in which it has made so many ``steps``."""
+        coding_seconds = self._traffic.coding_seconds - self._coding_before - (compiling.seconds - self._compiled_before)
+        return ExchangeTimes(steps, self.seconds - self._seconds_before, coding_seconds, self._traffic.coding.sending_seconds())
 
     @property
     def seconds(self) -> float:
@@ -87,6 +102,7 @@ class RunClock:
 
     def restore(self, state: dict[str, Any]) -> None:
         self._traffic.restore(state["traffic"])
+        self._bytes_before = state["traffic"]["wire_bytes"]
         self._exposed_before = state["traffic"]["exposed_seconds"]
         self.overhead_seconds = state["aside"]
         self._coding_before = state["traffic"].get("coding_seconds", 0.0)

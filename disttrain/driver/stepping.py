@@ -154,7 +154,7 @@ class Stepping:
             wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
         """
         members = members_of(optimizer)  # several if the loop steps several optimizers, which `optimizer` then stands for
-        self._optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.weights)
+        self.optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.weights)
         for member in members:
             refuse_closures(member)
             if isinstance(member, MatrixOptimizer):
@@ -339,8 +339,8 @@ class Stepping:
             self.counts.consecutive_skips += 1
             _drop_gradients(parameters)  # no optimizer moves a parameter that has no gradient
         self._during_step.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
-        if self._optimizers_traffic.may_send:
-            self._during_step.enter_context(self._optimizers_traffic.counting())
+        if self.optimizers_traffic.may_send:
+            self._during_step.enter_context(self.optimizers_traffic.counting())
         self._step_started_at = self._busy_clock()
 
     def _with_gradients(self) -> list[Tensor]:

@@ -14,6 +14,8 @@ if TYPE_CHECKING:  # the report reads summaries, and needs no torch
     import torch
     from torch import nn
 
+DDP = "torch DDP"
+"""The name of the exchange that a run is compared with, unless its program has another."""
 MOST_LINES = 8
 """The maximum number of workers in the closing lines. With more workers, only the fastest and the slowest are named."""
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
@@ -49,7 +51,7 @@ def speed_lines(summary: Mapping[str, Any]) -> list[str]:
         rows = [ranked[-1], ranked[0]]
     if len(rows) < 2:
         return []
-    return [_speed_line(label_in(summary, row.worker), row) for row in rows]
+    return [_speed_line(label_in(summary, row.worker), row) for row in rows if row.speed or row.share]
 
 
 def _speed_line(label: str, row: WorkerRow) -> str:
@@ -197,27 +199,36 @@ def _merge_lines(summary: dict[str, Any]) -> list[str]:
 def network_lines(summary: dict[str, Any]) -> list[str]:
     """Returns the lines about bytes, waiting and the workers' speeds."""
     wire_bytes = summary["wire_bytes"]
-    ddp_bytes = summary["ddp_wire_bytes"]
+    own = summary.get("own_exchange") or {"name": DDP, "bytes": summary["ddp_wire_bytes"], "is_estimate": False}
     exposed = summary["exposed_seconds"]
     host_bytes = summary.get("host_bytes")
-    saving = _saved(wire_bytes, ddp_bytes) if host_bytes is None else ""
+    saving = _saved(wire_bytes, own) if host_bytes is None else ""
     lines = [f"sent per worker  {readable_bytes(wire_bytes)}{saving}"]
     if host_bytes is not None:  # DDP's ring leaves each host once, with the bytes of one worker
-        lines.append(f"between hosts    {readable_bytes(host_bytes)} from this host{_saved(host_bytes, ddp_bytes)}")
+        lines.append(f"between hosts    {readable_bytes(host_bytes)} from this host{_saved(host_bytes, own)}")
+    if summary.get("optimizer_bytes"):
+        size = readable_bytes(summary["optimizer_bytes"])
+        lines.append(f"the optimizer    has sent {size} by itself, which no strategy compresses and both figures include")
     had_others = wire_bytes or summary.get("workers") != 1
     if exposed is not None and summary["seconds"] and had_others:
         lines.append(f"waiting          {_waits(summary)}")
+    faster = summary.get("faster_strategy")
+    if faster:
+        lines.append(f"advice           coding took {faster['coding_seconds']:.1f} s, and saved an estimated "
+                     f"{faster['saved_seconds']:.1f} s on the network: take strategy.name={faster['name']}")  # fmt: skip
     late = summary.get("late_steps")
     if late:
         lines.append(f"late rounds      the run went on for {late:,} {_noun('step', late)} meanwhile")
     return lines + speed_lines(summary)
 
 
-def _saved(sent: int, ddp: int) -> str:
-    """Returns a clause that compares the bytes ``sent`` with DDP's; empty if they are about equal, or DDP's are unknown (0)."""
-    if not ddp or ddp <= sent < 1.01 * ddp:  # ddp itself sends a little more, for the workers' status
+def _saved(sent: int, own: Mapping[str, Any]) -> str:
+    """Returns a clause that compares the bytes ``sent`` with the program's ``own``; empty if these are about equal, or 0."""
+    theirs = own["bytes"]
+    if not theirs or theirs <= sent < 1.01 * theirs:  # ddp itself sends a little more, for the workers' status
         return ""
-    return f", {abs(1 - sent / ddp):.1%} {'less' if sent < ddp else 'more'} than torch DDP's {readable_bytes(ddp)}"
+    size = f"estimated {readable_bytes(theirs)}" if own["is_estimate"] else readable_bytes(theirs)
+    return f", {abs(1 - sent / theirs):.1%} {'less' if sent < theirs else 'more'} than {own['name']}'s {size}"
 
 
 def _waits(summary: dict[str, Any]) -> str:

@@ -8,6 +8,9 @@ from torch import nn
 
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
+from disttrain.driver.gain import OwnExchange, advice_entries, gain_entries
+from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
+from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
 class Membership(ABC):
@@ -69,6 +72,8 @@ class FixedMembership(Membership):
     def __init__(self, account: Account) -> None:
         self._account = account
         self._attached = account.attached
+        self._has_others = account.world.size > 1
+        self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo) if self._has_others else None
 
     def data_part(self) -> tuple[int, int]:
         return self._attached.weights.data_part
@@ -92,7 +97,27 @@ class FixedMembership(Membership):
         """Checks nothing: if a fixed worker loses the others, the exchange itself raises."""
 
     def summary(self, is_merged: bool, step: int, last: Mapping[str, Any]) -> dict[str, Any]:
-        return self._account.summary(is_merged, step, last)
+        summary = self._account.summary(is_merged, step, last)
+        return summary | self._gain(summary) if self._has_others else summary
+
+    def _gain(self, summary: Mapping[str, Any]) -> dict[str, Any]:
+        """Compares the run with the program's own exchange. What checkpoints do not count is extrapolated from this start."""
+        account = self._account
+        ratio = account.clock.ratio_of_this_start
+        steps = summary["steps"] - account.first_step
+        if self._of_fsdp is None:
+            entries = sum(each.numel() for each in self._attached.module.parameters() if each.requires_grad)
+            cast_bytes = steps * all_reduce_wire_bytes(2 * entries, account.world.size)
+            own = OwnExchange(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes)
+        else:
+            own = self._of_fsdp.times(1 / ratio)
+        optimizer_bytes = round(self._attached.optimizers_traffic.sent_bytes / ratio)
+        gain = gain_entries(own, optimizer_bytes)
+        if self._attached.strategy.averages_gradients:
+            sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - optimizer_bytes
+            times = account.clock.exchange_times(round(steps * ratio))
+            gain |= advice_entries(account.name, round(sent_bytes * ratio), own.times(ratio), times)
+        return gain
 
     def closing_lines(self, step: int) -> Iterator[str]:
         balancer = self._attached.balancer

@@ -108,7 +108,7 @@ class HostedTraining(Training):
         self.undo.callback(self._detach)
         self.skipping = Skipping(self.attached, self.trains)
         if self.world.size > 1 and site is None:  # the processes of a site skip steps together
-            self.undo.enter_context(counting(self.world.traffic, self.skipping.note_collective))
+            self.undo.enter_context(counting(self.world.traffic, lambda _: self.skipping.note_collective()))
 
     @property
     def step(self) -> int:

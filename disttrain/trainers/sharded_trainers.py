@@ -12,6 +12,7 @@ from disttrain.core.dtensors import sharded_parts
 from disttrain.core.log import logger
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.unattached_bytes import replacing_meshes
 from disttrain.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.optim import OptimizerConfig
 from disttrain.optim.several import members_of
@@ -46,7 +47,9 @@ def mesh_inside_hosts(device_type: str) -> Any:
     if logs_for_host(everybody):
         processes = "1 process" if size == 1 else f"{size} processes"
         logger.info(f"the model is sharded over {processes} inside a host, and not over all hosts")
-    return hybrid_mesh(torch.device(device_type), size)
+    mesh = hybrid_mesh(torch.device(device_type), size)
+    replacing_meshes.append(mesh)
+    return mesh
 
 
 @contextmanager

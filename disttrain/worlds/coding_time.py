@@ -5,8 +5,8 @@ is under way. `torch_world.py` records both kinds of intervals, and `traffic.py`
 """
 
 import time
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -16,6 +16,11 @@ Moment = float | torch.cuda.Event
 """A reading of ``time.perf_counter``, or on a GPU an event on a stream."""
 REMEMBERED = 1024
 """The number of the latest jobs, and of the latest messages, that a wait is compared with."""
+KIND = 2
+"""The place of an interval's kind, after its start and its end."""
+MOST_SIZES = 256
+TIMES_OF_A_SIZE = 32
+"""The number of sizes of messages whose times are kept apart, and of the latest times that are kept for each."""
 
 
 def timed_event(device: torch.device) -> torch.cuda.Event:
@@ -30,18 +35,22 @@ def moment_on(device: torch.device) -> Moment:
 
 
 class _Intervals:
-    """The latest intervals of one activity. Any thread may add to them."""
+    """The latest intervals of one activity. Any thread may add to them.
 
-    def __init__(self) -> None:
-        # An interval is [start, end]. Its end is None while it lasts, and it is emptied when it can be forgotten.
+    ``on_forgetting`` gets the seconds and the kind of each interval that has ended before the latest wait.
+    """
+
+    def __init__(self, on_forgetting: Callable[[float, int], None] = lambda seconds, kind: None) -> None:
+        self._on_forgetting = on_forgetting
+        # An interval is [start, end, kind]. Its end is None while it lasts, and it is emptied when it can be forgotten.
         self._latest = deque[list[Any]](maxlen=REMEMBERED)
 
     @contextmanager
-    def during(self, device: torch.device) -> Iterator[None]:
-        interval = [moment_on(device), None]
+    def during(self, device: torch.device) -> Iterator[list[Any]]:
+        interval = [moment_on(device), None, 0]
         self._latest.append(interval)
         try:
-            yield
+            yield interval
         finally:
             interval[1] = moment_on(device)
 
@@ -51,10 +60,11 @@ class _Intervals:
         for interval in self._latest.copy():  # other threads may append meanwhile
             if not interval:
                 continue
-            begin, end = (_seconds_after(start, moment) for moment in interval)
+            begin, end = (_seconds_after(start, moment) for moment in interval[:KIND])
             if end > 0:
                 overlaps.append((begin, min(end, seconds)))
             else:
+                self._on_forgetting(end - begin, interval[KIND])
                 interval.clear()
         while self._latest and not self._latest[0]:
             self._latest.popleft()
@@ -78,6 +88,27 @@ def _seconds_after(start: Any, moment: Any) -> float:
     if moment is None or isinstance(start, float) or isinstance(moment, float) or not moment.query():
         return float("inf")
     return start.elapsed_time(moment) / 1000
+
+
+class _MessageTimes:
+    """The times of messages, by their sizes. A run sends the same sizes again and again."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[int]()
+        self._latest: dict[int, deque[float]] = {}
+        self._other_seconds = 0.0
+
+    def add(self, seconds: float, size: int) -> None:
+        if size not in self._latest and len(self._latest) >= MOST_SIZES:
+            self._other_seconds += seconds
+            return
+        self._latest.setdefault(size, deque(maxlen=TIMES_OF_A_SIZE)).append(seconds)
+        self._counts[size] += 1
+
+    def total(self) -> float:
+        """Counts each message with the lower quartile of its size's times, in which the other workers were ready."""
+        usual = {size: sorted(times)[len(times) // 4] for size, times in self._latest.copy().items()}
+        return self._other_seconds + sum(self._counts[size] * seconds for size, seconds in usual.items())
 
 
 class _Compiling:
@@ -114,14 +145,19 @@ class CodingTime:
 
     def __init__(self) -> None:
         self._jobs = _Intervals()
-        self._messages = _Intervals()
+        self._message_times = _MessageTimes()
+        self._messages = _Intervals(self._message_times.add)
 
-    def job(self, device: torch.device) -> AbstractContextManager[None]:
+    def job(self, device: torch.device) -> AbstractContextManager[object]:
         return self._jobs.during(device)
 
-    def message(self, device: torch.device) -> AbstractContextManager[None]:
-        """Context for a message of a job."""
+    def message(self, device: torch.device) -> AbstractContextManager[list[Any]]:
+        """Context for a message of a job. The job may set the entry ``KIND`` of its value to the message's size."""
         return self._messages.during(device)
+
+    def sending_seconds(self) -> float:
+        """Estimates the time that the link has needed for all messages, whether or not the worker has waited for them."""
+        return self._message_times.total()
 
     def within(self, start: Moment, seconds: float) -> float:
         """Returns the coding time in a wait of ``seconds`` from ``start``.

@@ -136,7 +136,7 @@ class InFlight:
         self._future.add_done_callback(pass_on)
         return ours
 
-    def run(self, timed: AbstractContextManager[None] | None = None) -> BaseException | None:
+    def run(self, timed: AbstractContextManager[object] | None = None) -> BaseException | None:
         """Runs the job now, in the present thread and in the context ``timed``; returns the error that it raised, if any."""
         start = time.perf_counter()
         arguments = self._arguments

@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
+from disttrain.worlds.coding_time import KIND
 from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.in_flight import is_in_the_background, name_of
 from disttrain.worlds.lane_rules import LaneError
@@ -362,8 +363,10 @@ class TorchLane(TorchWorld, Lane):
 
         @wraps(call)
         def send() -> Tensor:
-            with self.traffic.coding.message(self.device):
-                return call()
+            with self.traffic.coding.message(self.device) as interval:
+                result = call()
+                interval[KIND] = result.numel()
+                return result
 
         return send() if self.is_inside else self.start(send).take()
 

@@ -28,6 +28,7 @@ class OptimizerTraffic:
 
     Attributes:
         may_send: whether any of the optimizers may send in its step.
+        sent_bytes: what they have sent from this worker so far.
     """
 
     def __init__(self, optimizers: Collection[Optimizer], weights: ModelWeights) -> None:
@@ -38,6 +39,7 @@ class OptimizerTraffic:
         sends_between_workers = weights.is_whole and world.size > 1 and not world.elastic  # or its bytes stay inside a site
         self._foreign = foreign if sends_between_workers else []
         self.may_send = bool(self._foreign)
+        self.sent_bytes = 0
         self._has_counted = False  # in the present step
         self._has_warned_of_waiting = False
         self._has_warned_of_uncounted = False
@@ -63,8 +65,9 @@ class OptimizerTraffic:
             logger.warning(f"{type(self._foreign[0]).__name__} sends in its step, and these bytes cannot be counted. Only "
                            "calls that are written as torch.distributed.all_reduce(...) and the like can")  # fmt: skip
 
-    def _on_collective(self) -> None:
+    def _on_collective(self, wire_bytes: int) -> None:
         strategy = self._strategy
+        self.sent_bytes += wire_bytes
         self._has_counted = True
         workers_train_apart = not (strategy.averages_gradients or strategy.replicated)
         if workers_train_apart and not self._has_warned_of_waiting and logs_for_host(strategy.world):

@@ -72,7 +72,7 @@ class ReductionProof:
         self._calls: dict[int, _Call] = {}  # by the number of the parameter group
         self._watching = undo.enter_context(ExitStack())
         for number, group in enumerate(switch.groups):
-            self._watching.enter_context(wrapped(group, "post_backward", partial(self._post_backward, number)))
+            undo.enter_context(wrapped(group, "post_backward", partial(self._post_backward, number)))
         self._has_reduced = False
         shards = [each.sharded_param for group in switch.groups for each in group.fsdp_params]
         after_each_gradient([shard for shard in shards if shard.requires_grad], self._after_reduction, self._watching)
@@ -81,6 +81,9 @@ class ReductionProof:
         self._has_reduced |= self.switch.are_apart
 
     def _post_backward(self, number: int, original: Callable[..., None], /, *arguments: Any) -> None:
+        if self.has_passed:  # this wrapper stays, because removing it would also remove those that came later
+            original(*arguments)
+            return
         module: Any = import_module(f"{FSDP}._fsdp_param_group")
         if not hasattr(module, "foreach_reduce"):
             raise UserError(UNKNOWN.format(version=torch.__version__))
