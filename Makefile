@@ -57,6 +57,7 @@ reference: .venv/ready
 	$(BIN)/python docs/write_reference.py
 	$(BIN)/python docs/write_commands.py
 	$(BIN)/python docs/write_compatibility.py
+	$(BIN)/python docs/write_setting_names.py
 
 bench: .venv/ready
 	$(BIN)/python -m simulations.benchmarks.bench_loop

@@ -295,6 +295,9 @@ _ENGINES = "federated federated.engines"
 _LOCAL = "strategies strategies.local_updates"
 
 NAMES = [
+    ("config.load", "config.overrides", "from_overrides"),
+    ("tools.attaching.layers", "tools.attaching.checking", "names_a_strategy"),
+    ("tools.programs.averaging", "tools.programs.own_hooks", "HOOKS_THAT_ONLY_AVERAGE"),
     ("compression", "compression.base", "CompressorConfig>Compressor"),
     ("compression", "compression.error_feedback", "FeedbackConfig>Feedback"),
     ("compression", "legacy.api_components", "Compose EF21W ef21_step_size"),

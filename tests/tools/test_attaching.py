@@ -102,6 +102,10 @@ def test_settings_are_read_as_a_configs_are():
         ("co2 train.py", "co2 is neither a program"),
         ("strategy.name=ecotrol touch ran", 'did you mean "econtrol"'),
         ("training.steps=3 touch ran", "training: unknown key; allowed: imports, optimizer, strategy"),
+        ("strategy.name=quantized strategy.bits=9 touch ran", "strategy.bits: must be"),
+        ("bits=2 touch ran", "did you mean strategy.bits=2? allowed: imports, optimizer, strategy. If it is a variable"),
+        ("stratgy=co2 touch ran", 'did you mean "strategy"?'),
+        ("max_steps=3 touch ran", "write `env max_steps=3`"),
         ("--name north touch ran", "add --join"),
         ("--join nonsense touch ran", "expected the line"),
     ],
@@ -112,9 +116,10 @@ def test_a_mistake_is_refused_before_the_command_starts(capfd, words, message):
     assert message in errors
 
 
-def test_a_command_without_a_trainer_is_told_so_and_a_failure_keeps_its_code(capfd):
+def test_a_command_without_a_trainer_is_told_so_and_every_command_keeps_its_code(capfd):
     code, output, errors = ended(capfd, "echo", "--version", "a=b")
-    assert (code, output) == (2, "--version a=b\n")
+    assert (code, output) == (0, "--version a=b\n")
+    assert "warning: the command has ended" in errors
     assert "nothing had a strategy" in errors
     for program, expected in (("exit 7", 7), ("kill -9 $$", 137)):
         code, _, errors = ended(capfd, "sh", "-c", program)
@@ -146,6 +151,8 @@ def test_two_workers_under_torchrun_train_with_the_strategy_and_the_optimizer():
     summary = summary_in("out")
     assert (summary["strategy"], summary["workers"]) == ("econtrol", 2)
     assert summary["wire_bytes"] < summary["ddp_wire_bytes"] / 2
+    assert "less than torch DDP's" in errors
+    assert "no gradient has passed" not in errors
     torch.testing.assert_close(torch.load("out-0.pt"), torch.load("out-1.pt"), rtol=0, atol=0)
 
 

@@ -35,7 +35,8 @@ def test_two_models_of_a_plain_loop_get_four_bits_by_default():
     assert errors.count("quantized, the default without a Trainer, averages the model's gradients") == 2
     assert "replaces the program's communication hook fp16_compress_hook" in errors
     assert "after a restart" not in errors
-    sent = float(errors.split("quantized has sent ")[1].split(" kB")[0])
+    assert errors.count("less than the program's") == 1, "one model had 16 bits, and the other 32"
+    sent = float(errors.split("sent per worker  ")[1].split(" kB")[0])
     assert 4 < 8000 * sent / (8 * sum(each.numel() for each in torch.load("out-0.pt"))) < 6
 
 
@@ -90,6 +91,7 @@ def test_what_a_loop_cannot_get_is_refused_before_its_first_step(setting, word, 
     assert code
     assert message in errors
     assert "UserError" not in errors, "a traceback"
+    assert "no step left" not in errors
     assert not Path("out-0.pt").exists()
 
 
@@ -111,6 +113,12 @@ def test_a_host_that_waits_for_the_others_is_told_what_they_may_lack():
         for host in hosts:
             host.kill()
             host.end(20)
+
+
+@pytest.mark.slow
+def test_a_job_that_has_no_step_left_keeps_its_exit_code():
+    Path("train.py").write_text(LOOP.replace("else 8)", "else 0)"))
+    assert "The program may have had no step left to make" in trained(ATTACH, "out")
 
 
 def test_settings_reach_a_process_that_gets_only_the_search_path():

@@ -4,7 +4,6 @@ from functools import cache
 from typing import Any
 
 from disttrain.core.errors import ending_with_the_message
-from disttrain.tools.attaching.in_profiled_program import InProfiledProgram
 from disttrain.tools.attaching.in_program import InAttachedProgram, InProgram
 from disttrain.tools.attaching.instructions import Instructions
 
@@ -12,7 +11,11 @@ from disttrain.tools.attaching.instructions import Instructions
 @cache
 def _in_program(text: str) -> InProgram:
     instructions = Instructions.from_text(text)
-    return InAttachedProgram(instructions) if instructions.verb == "attach" else InProfiledProgram(instructions)
+    if instructions.verb == "attach":
+        return InAttachedProgram(instructions)
+    from disttrain.tools.attaching.in_profiled_program import InProfiledProgram
+
+    return InProfiledProgram(instructions)
 
 
 def call(instructions: str, wrapper: str, /, *args: Any, **kwargs: Any) -> Any:

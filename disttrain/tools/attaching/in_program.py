@@ -6,13 +6,14 @@ from typing import Any, NoReturn
 from weakref import WeakSet
 
 from disttrain.core.errors import UserError
-from disttrain.integrations.attach import attach
 from disttrain.integrations.unwrapping import SHARDED
+from disttrain.tools.attaching.checking import names_a_strategy
 from disttrain.tools.attaching.instructions import Instructions
-from disttrain.tools.attaching.layers import layers_of, names_a_strategy
+from disttrain.tools.attaching.layers import layers_of
 from disttrain.tools.programs.averaging import Averaging
 from disttrain.tools.programs.presence import (
     announce_presence,
+    is_the_launchers_group,
     refuse_absent_processes,
     reminding_of_the_other_hosts,
 )
@@ -29,16 +30,26 @@ class InProgram:
 
     def __init__(self, guest: Guest) -> None:
         self.watch = ModelWatch(guest)
+        self._task = guest.task
         self.build_ddp = self.watch.build_ddp
+        self.load_ddp = self.watch.load_ddp
+        self.save_ddp = self.watch.save_ddp
         self.register_comm_hook = self.watch.register_comm_hook
         self.fully_shard = self.watch.fully_shard
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """Selects the network interface before the program makes its process group."""
+        """Selects the network interface before the program makes the process group of its launcher."""
+        if not is_the_launchers_group(original, args, kwargs):  # the other hosts would not come to a meeting
+            original(*args, **kwargs)
+            return
         with reminding_of_the_other_hosts():
             prepare_gloo()
         original(*args, **kwargs)
-        announce_presence()
+        announce_presence(self._task)
+
+    def build_optimizer(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """Changes nothing. The guest exists from this call on, and so sees the steps of a program that builds no DDP."""
+        original(*args, **kwargs)
 
     def refuse_sharding(self, *_: Any, **__: Any) -> NoReturn:
         raise UserError(SHARDED)
@@ -50,13 +61,17 @@ class InAttachedProgram(InProgram):
         self._layers = layers_of(instructions.overrides)
         self._trainers = WeakSet[Any]()
         config = self._layers.strategy if names_a_strategy(instructions.overrides) else None
-        super().__init__(Averaging(config, self._refusal_of_loops(), self._leave_a_receipt))
+        self._averaging = Averaging(config, self._refusal_of_loops(), self._leave_a_receipt)
+        super().__init__(self._averaging)
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer."""
+        from disttrain.integrations.attach import attach  # a loop does not pay for this import
+
+        self._averaging.leave_to_a_trainer()
         with self.watch.in_a_trainer():
             if trainer not in self._trainers:
-                refuse_absent_processes()
+                refuse_absent_processes(self._task)
                 line, name = self._instructions.join_line(), self._instructions.site_name
                 attach(trainer, self._layers.optimizer, self._layers.strategy, join=line, site_name=name)
                 self._trainers.add(trainer)

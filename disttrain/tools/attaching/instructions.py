@@ -46,7 +46,7 @@ class Instructions:
 
     @property
     def receipt(self) -> Path:
-        """The file that a process creates when it begins to train with a strategy."""
+        """The file that a process creates once it is sure to tell the user what has become of the strategy."""
         return Path(self.folder, "attached")
 
     @property

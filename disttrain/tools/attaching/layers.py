@@ -17,7 +17,3 @@ class AttachedLayers(Config):
 def layers_of(overrides: Sequence[str]) -> AttachedLayers:
     """Raises a ConfigError with every mistake in the overrides."""
     return from_overrides(list(overrides), AttachedLayers)
-
-
-def names_a_strategy(overrides: Sequence[str]) -> bool:
-    return any(each.startswith(("strategy.", "strategy=")) for each in overrides)

@@ -31,6 +31,7 @@ def with_end_of_options(arguments: Sequence[str]) -> list[str]:
 
 
 def is_a_setting(word: str) -> bool:
+    """Returns whether a word has the form of a setting. A variable has it too: `arguments.py` tells them apart."""
     key, equals, _ = word.partition("=")
     return bool(equals) and not key.startswith("-") and os.sep not in key
 
@@ -62,14 +63,18 @@ def as_in_a_shell(code: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def run_to_its_end(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Runs a command, which gets each signal once, whether it was sent to this process or to both. Returns its exit code."""
+def run_to_its_end(command: Sequence[str], environment: Mapping[str, str], meanwhile: Callable[[], None] = lambda: None) -> int:
+    """Runs a command, which gets each signal once, whether it was sent to this process or to both. Returns its exit code.
+
+    ``meanwhile`` is called several times in a second.
+    """
     numbers = [number for name in PASSED_ON if (number := getattr(signal, f"SIG{name}", None))]
     with Witness(numbers) as witness:
         process = start(command, environment)
         received = SimpleQueue[int]()  # a handler that asked the witness itself could be interrupted by the next signal
         with handling(numbers, received.put):
             while process.poll() is None:
+                meanwhile()
                 with suppress(Empty):
                     number = received.get(timeout=POLL_SECONDS)
                     if not witness.has_got(number):  # a second Ctrl-C would interrupt the saving

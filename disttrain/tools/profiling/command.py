@@ -16,8 +16,9 @@ import psutil
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import STDERR, logger, write_line
+from disttrain.tools.attaching.arguments import Arguments
 from disttrain.tools.attaching.instructions import Instructions
-from disttrain.tools.attaching.users_command import POLL_SECONDS, as_in_a_shell, handling, is_a_setting, resolved, start
+from disttrain.tools.attaching.users_command import POLL_SECONDS, as_in_a_shell, handling, resolved, start
 from disttrain.tools.profiling.findings import NEEDED, findings_of
 from disttrain.tools.profiling.report import advice_lines, block_lines
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOP_SIGNALS, USERS_MISTAKE
@@ -56,9 +57,14 @@ class CommandsEnd(NamedTuple):
 
 
 def profile(words: Sequence[str], as_json: bool) -> int:
-    if words and is_a_setting(words[0]):
-        raise UserError(f"profile tries the strategies itself, and takes no settings: remove {words[0]}")
-    command = resolved(words, EXAMPLE)
+    arguments = Arguments.of(words)
+    if arguments.settings:
+        raise UserError(f"profile tries the strategies itself, and takes no settings: remove {arguments.settings[0]}")
+    with arguments.variables_set():
+        return _profile(resolved(arguments.command, EXAMPLE), words, as_json)
+
+
+def _profile(command: Sequence[str], words: Sequence[str], as_json: bool) -> int:
     first = _try(command, shards_inside_hosts=False)
     if first.has_failed:
         logger.error(f"{first.cause} before the trial was over. Its own output says why. If it has lost a connection, look at "

@@ -4,6 +4,7 @@ A model is served only from that pass on. Until then, the program may give it a 
 """
 
 from abc import ABC, abstractmethod
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -21,7 +22,7 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import comm_hook
-from disttrain.tools.programs.presence import refuse_absent_processes
+from disttrain.tools.programs.presence import refuse_other_tasks
 from disttrain.trainers.sharded_trainers import mesh_inside_hosts
 
 CALLS_US_ITSELF = "this program chooses a strategy of disttrain itself: remove that call, or start it without disttrain before it"
@@ -37,6 +38,9 @@ class OwnHook(NamedTuple):
 class Guest(ABC):
     """Takes part in the training of a program's models. The loop's thread calls all methods."""
 
+    task = "disttrain profile"
+    """What the guest does, in the user's words. It must be the same in all processes."""
+
     @property
     @abstractmethod
     def shards_inside_hosts(self) -> bool:
@@ -45,6 +49,13 @@ class Guest(ABC):
     @abstractmethod
     def meet(self, ddp: DistributedDataParallel) -> None:
         """Runs in all processes when the program has built ``ddp``. In :meth:`serve_whole`, a process may be alone."""
+
+    def meet_a_copy(self, ddp: DistributedDataParallel) -> None:
+        """Runs in place of :meth:`meet` for a DDP that was loaded or copied, before its first pass. A process may be alone."""
+        self.meet(ddp)
+
+    def meet_sharded(self, module: nn.Module) -> None:  # noqa: B027
+        """Runs for each module that the program gives to ``fully_shard``."""
 
     @abstractmethod
     def serve_whole(self, ddp: DistributedDataParallel, own: OwnHook | None) -> OwnHook | None:
@@ -72,6 +83,7 @@ class ModelWatch:
         self._own_hooks = WeakKeyDictionary[nn.Module, OwnHook]()
         self._sharded = WeakSet[nn.Module]()
         self._waiting = WeakSet[nn.Module]()  # for their first pass
+        self._copies = WeakSet[nn.Module]()  # those of them that were loaded or copied
         self._served = WeakSet[nn.Module]()
         self._meshes: dict[str, Any] = {}
         self._sees_ddps_forward = False
@@ -91,12 +103,31 @@ class ModelWatch:
         if self.is_in_a_trainer:
             original(ddp, *args, **kwargs)
             return
+        self._wait_for(ddp)
+        original(ddp, *args, **kwargs)
+        ranks = dist.get_process_group_ranks(ddp.process_group)
+        refuse_other_tasks(self._guest.task, ranks, have_met=kwargs.get("init_sync", True))
+        self._guest.meet(ddp)
+
+    def load_ddp(self, original: Callable[..., None], ddp: DistributedDataParallel, state: dict[str, Any]) -> None:
+        """Notices a DDP that is unpickled or copied. Torch does not call its constructor then, and gives it no hook."""
+        original(ddp, state)
+        if not self.is_in_a_trainer:
+            self._wait_for(ddp)
+            self._copies.add(ddp)
+
+    def save_ddp(self, original: Callable[..., dict[str, Any]], ddp: DistributedDataParallel) -> dict[str, Any]:
+        """Leaves our hooks out of a DDP that is pickled whole, so that its file can be loaded without disttrain."""
+        state = {name: value for name, value in original(ddp).items() if not isinstance(value, UncopiedHook)}
+        state["_comm_hooks"] = [(hook, its_state) for hook, its_state in state["_comm_hooks"] if not _is_ours(hook)]
+        hooks = state["_forward_pre_hooks"]
+        state["_forward_pre_hooks"] = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_ours(hook))
+        return state
+
+    def _wait_for(self, ddp: DistributedDataParallel) -> None:
         if not self._sees_ddps_forward:
             self._wrap_ddps_forward()
         self._waiting.add(ddp)
-        original(ddp, *args, **kwargs)
-        refuse_absent_processes(dist.get_process_group_ranks(ddp.process_group), have_met=kwargs.get("init_sync", True))
-        self._guest.meet(ddp)
 
     def register_comm_hook(self, original: Callable[..., None], ddp: DistributedDataParallel, state: Any, hook: Any) -> None:
         """Holds the program's hook back, because torch allows only one."""
@@ -121,7 +152,7 @@ class ModelWatch:
         if not _is_a_training_pass():
             return
         with ending_with_the_message():
-            if ddp in self._waiting:
+            if ddp in self._waiting and _is_trained(ddp):
                 self._waiting.discard(ddp)
                 self._begin_ddp(ddp, self._own_hooks.pop(ddp, None))
             if ddp in self._served:
@@ -131,6 +162,8 @@ class ModelWatch:
         if not self.is_in_a_trainer:
             if followed or (hook is not None and hook.call is comm_hook):
                 raise UserError(CALLS_US_ITSELF)
+            if ddp in self._copies:
+                self._guest.meet_a_copy(ddp)
             hook = self._guest.serve_whole(ddp, hook)
             self._served.add(ddp)
         if hook is not None:
@@ -144,13 +177,14 @@ class ModelWatch:
         if not dist.is_initialized():
             dist.init_process_group()  # as fully_shard would
         if not self._sharded:
-            refuse_absent_processes()
+            refuse_other_tasks(self._guest.task)
         if self._guest.shards_inside_hosts and _is_over_all_processes(options):
             options["mesh"] = self._hybrid_mesh(options.get("mesh"))
         result = original(module, **options)
         for each in module if isinstance(module, list) else [module]:
             self._sharded.add(each)
             self._waiting.add(each)
+            self._guest.meet_sharded(each)
             each.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_sharded_forward)), prepend=True)  # before FSDP's
         return result
 
@@ -176,7 +210,7 @@ class ModelWatch:
 
     def _begin_sharded(self, module: nn.Module) -> None:
         self._waiting -= sharded_parts(module)
-        if not any(each.requires_grad for each in module.parameters()):
+        if not _is_trained(module):
             return
         if followed:
             raise UserError(CALLS_US_ITSELF)
@@ -201,6 +235,14 @@ class LatestScale:
 
     def __call__(self, device: torch.device) -> Tensor | float:
         return 1.0 if self._scaler is None else self._scaler.scale(torch.ones((), device=device))
+
+
+def _is_ours(hook: Any) -> bool:
+    return (getattr(hook, "__module__", None) or "").startswith("disttrain.")
+
+
+def _is_trained(module: nn.Module) -> bool:
+    return any(each.requires_grad for each in module.parameters())
 
 
 def _is_a_training_pass() -> bool:

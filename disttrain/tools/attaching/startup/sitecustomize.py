@@ -1,23 +1,30 @@
 """Wraps the functions in ``WRAPPED`` when their modules are imported. Python imports a module of this name at its start.
 
-It runs in every Python process of the command, so it imports nothing but the standard library until a wrapper is called.
+It runs in every Python process of the command, so it imports nothing but the standard library until a wrapper is called. A
+tool of the command may have an environment of its own, without disttrain, and with a Python as old as 3.6 or an older torch.
+So annotations that only newer Pythons can evaluate are in quotes.
 """
 
+import mmap
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import module_from_spec
+from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 from typing import Any
 
 MARK = "/disttrain-instructions."
 """Begins the entry of ``PYTHONPATH`` that is no folder. A verb, a dot and the encoded instructions follow."""
+_DISPATCH = "disttrain.tools.attaching.dispatch"
 _ALWAYS = [
     ("torch.distributed.distributed_c10d", "init_process_group", "connect"),
     ("torch.nn.parallel.distributed", "DistributedDataParallel.__init__", "build_ddp"),
+    ("torch.nn.parallel.distributed", "DistributedDataParallel.__setstate__", "load_ddp"),
+    ("torch.nn.parallel.distributed", "DistributedDataParallel.__getstate__", "save_ddp"),
     ("torch.nn.parallel.distributed", "DistributedDataParallel.register_comm_hook", "register_comm_hook"),
     ("torch.distributed.fsdp._fully_shard._fully_shard", "fully_shard", "fully_shard"),
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel.__init__", "refuse_sharding"),
@@ -26,6 +33,7 @@ _ALWAYS = [
 WRAPPED = {
     "attach": [
         *_ALWAYS,
+        ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
         ("transformers.trainer", "Trainer.train", "train"),
         ("lightning.pytorch.trainer.trainer", "Trainer.fit", "train"),
         ("pytorch_lightning.trainer.trainer", "Trainer.fit", "train"),
@@ -48,6 +56,9 @@ WRAPPED = {
     ],
 }
 """For each verb: a module, a function in it, and that function's wrapper in `in_program.py`."""
+_TRAINING = ("build_ddp", "fully_shard", "refuse_sharding", "train")
+"""The wrappers that show a distributed training. A Python without disttrain is a mere tool until it comes to one of these."""
+_marks: "list[mmap.mmap]" = []
 
 
 class _WrappingFinder:
@@ -56,8 +67,9 @@ class _WrappingFinder:
         self._modules = {module for module, _, _ in self._wrapped}
         self._instructions = instructions
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._modules or (spec := PathFinder.find_spec(name, path, target)) is None:
+    def find_spec(self, name: str, path: "Sequence[str] | None", target: "ModuleType | None" = None) -> "ModuleSpec | None":
+        spec = PathFinder.find_spec(name, path, target) if name in self._modules else None
+        if spec is None:
             return None
         loader: Any = spec.loader
         execute = loader.exec_module
@@ -73,37 +85,69 @@ class _WrappingFinder:
 
     def _wrap(self, module: ModuleType, function: str, wrapper: str) -> None:
         class_name, _, name = function.rpartition(".")
-        owner = getattr(module, class_name) if class_name else module
-        original = getattr(owner, name)
+        owner = getattr(module, class_name, None) if class_name else module
+        original = getattr(owner, name, None)
+        if original is None:
+            return
 
         @wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
+            if _is_a_tool(wrapper):
+                return original(*args, **kwargs)
             return _in_program().call(self._instructions, wrapper, original, *args, **kwargs)
 
         setattr(owner, name, call)
 
 
+def _has_disttrain() -> bool:
+    """Returns whether this Python has a disttrain with the wrappers. It imports nothing, because any other may fail to load."""
+    if _DISPATCH in sys.modules:
+        return True
+    spec = find_spec("disttrain")
+    folders = [] if spec is None else spec.submodule_search_locations or []
+    return any(os.path.isfile(os.path.join(folder, *_DISPATCH.split(".")[1:]) + ".py") for folder in folders)
+
+
+def _is_a_tool(wrapper: str) -> bool:
+    """Returns whether a call is left alone, because this Python lacks disttrain and does not train with other processes."""
+    if _has_disttrain():
+        return False
+    if wrapper not in _TRAINING:
+        return True
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return bool(distributed.get_world_size() == 1) and wrapper != "train"
+    return False
+
+
 def _in_program() -> ModuleType:
-    try:
-        import_module("disttrain")
-    except ModuleNotFoundError:
-        sys.stderr.write(f"disttrain: the command trains with {sys.executable}, which lacks disttrain: install it there\n")
+    if not _has_disttrain():
+        fault = "lacks disttrain, or has an older release: install this one there"
+        sys.stderr.write(f"disttrain: the command trains with {sys.executable}, which {fault}\n")
         sys.exit(2)
-    return import_module("disttrain.tools.attaching.dispatch")
+    return import_module(_DISPATCH)
+
+
+def _leave_a_mark() -> None:
+    """Maps this file, by which `lookout.py` sees from outside that it has run in this process."""
+    with suppress(OSError), open(__file__, "rb") as file:
+        _marks.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
 
 def _follow_the_instructions() -> None:
     entries = [each for each in sys.path if each.startswith(MARK)]
     sys.path[:] = [each for each in sys.path if each not in entries]
     if entries:
-        verb, _, instructions = entries[0].removeprefix(MARK).partition(".")
+        _leave_a_mark()
+        verb, _, instructions = entries[0][len(MARK) :].partition(".")
         sys.meta_path.insert(0, _WrappingFinder(verb, instructions))
 
 
 def _run_the_hidden_sitecustomize() -> None:
     """Runs the module that Python would have imported in place of this one. Debian and some clusters have one."""
     others = [each for each in sys.path if os.path.abspath(each) != os.path.dirname(__file__)]
-    if (spec := PathFinder.find_spec("sitecustomize", others)) is not None and spec.loader is not None:
+    spec = PathFinder.find_spec("sitecustomize", others)
+    if spec is not None and spec.loader is not None:
         spec.loader.exec_module(module_from_spec(spec))
 
 

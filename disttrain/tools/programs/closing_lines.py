@@ -1,0 +1,110 @@
+"""The lines with which a loop under ``disttrain attach`` ends: its bytes beside the program's own, its waiting, and advice.
+
+They are those of any run's summary, added up over all models of the program.
+"""
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from disttrain.core.formatting import readable_seconds
+from disttrain.driver.gain import ExchangeTimes, OwnExchange, advice_entries, gain_entries
+from disttrain.driver.summary import network_lines
+from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.traffic import Traffic
+
+
+class Totals(NamedTuple):
+    wire_bytes: int = 0
+    host_bytes: int = 0
+    exposed_seconds: float = 0.0
+    coding_seconds: float = 0.0
+    sending_seconds: float = 0.0
+
+
+class ModelAccount:
+    """The counters of one model from its first pass on. They outlive the model, which a search replaces many times.
+
+    Attributes:
+        own: what the program would have sent for the model.
+    """
+
+    def __init__(self, own: OwnExchange) -> None:
+        self.own = own
+        self.spans_hosts = False
+        self._traffic: Traffic | None = None
+        self._totals = Totals()
+
+    def follow(self, traffic: Traffic) -> None:
+        """Begins to read a strategy's counters. Its wait for the other workers to start does not count."""
+        traffic.forget_waiting(0.0)
+        self._traffic = traffic
+        self.spans_hosts = traffic.spans_hosts
+
+    def count_stalls(self) -> None:
+        """Counts a GPU's waits so far, and so frees their events."""
+        if self._traffic is not None:
+            self._traffic.count_stalls()
+
+    def totals(self) -> Totals:
+        traffic = self._traffic
+        if traffic is not None:
+            traffic.count_stalls()
+            waits = (traffic.exposed_seconds, traffic.coding_seconds, traffic.coding.sending_seconds())
+            self._totals = Totals(traffic.wire_bytes, traffic.host_bytes, *waits)
+        return self._totals
+
+    def close(self) -> None:
+        self.totals()
+        self._traffic = None
+
+
+class LoopClock:
+    """Measures the time from the first pass to the last step. Later work, such as an export, is left out."""
+
+    def __init__(self) -> None:
+        self.passes = 0
+        self._started = 0.0
+        self._stepped_at: float | None = None
+
+    def before_pass(self) -> None:
+        if not self.passes:
+            self._started = time.perf_counter()
+        self.passes += 1
+        self._stepped_at = None
+
+    def after_step(self) -> None:
+        self._stepped_at = time.perf_counter()
+
+    @property
+    def seconds(self) -> float:
+        return (self._stepped_at or time.perf_counter()) - self._started
+
+
+def closing_lines(strategy: str, accounts: Sequence[ModelAccount], optimizers: Traffic, clock: LoopClock) -> list[str]:
+    """Returns the lines for models that have exchanged gradients. ``optimizers`` has what these have sent by themselves."""
+    totals = Totals(*map(sum, zip(*(account.totals() for account in accounts), strict=True)))  # type: ignore[arg-type]
+    own = _sum_of([account.own for account in accounts])
+    spans_hosts = any(account.spans_hosts for account in accounts)
+    summary = {
+        "seconds": clock.seconds,
+        "wire_bytes": totals.wire_bytes + optimizers.wire_bytes,
+        "host_bytes": totals.host_bytes + optimizers.wire_bytes if spans_hosts else None,
+        "exposed_seconds": totals.exposed_seconds + optimizers.exposed_seconds,
+        "coding_seconds": totals.coding_seconds,
+    }
+    coding_seconds = totals.coding_seconds - compiling.seconds
+    times = ExchangeTimes(clock.passes // len(accounts), clock.seconds, coding_seconds, totals.sending_seconds)
+    summary |= gain_entries(own, optimizers.wire_bytes)
+    summary |= advice_entries(strategy, totals.host_bytes if spans_hosts else totals.wire_bytes, own, times)
+    return [f"trained          for {readable_seconds(clock.seconds)} with {strategy}", *network_lines(summary)]
+
+
+def _sum_of(exchanges: Sequence[OwnExchange]) -> OwnExchange:
+    names = {each.name for each in exchanges}
+    return OwnExchange(
+        name=names.pop() if len(names) == 1 else "the program",
+        is_estimate=any(each.is_estimate for each in exchanges),
+        num_bytes=sum(each.num_bytes for each in exchanges),
+        cast_bytes=sum(each.cast_bytes for each in exchanges),
+    )

@@ -1,0 +1,167 @@
+"""An attached program ends with its bytes beside those of its own exchange, and both agree with the kernel's count."""
+
+import re
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel
+
+import disttrain
+from disttrain.driver.gain import ExchangeTimes, OwnExchange, advice_entries
+from disttrain.driver.summary import network_lines
+from disttrain.trainers.sharded_trainers import mesh_inside_hosts
+from disttrain.worlds.coding_time import KIND, CodingTime
+from disttrain.worlds.process.sharding import hybrid_mesh
+from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.tools.programs.attached import under_attach
+
+CPU = torch.device("cpu")
+STEPS = 8
+UNITS = {"kB": 1e3, "MB": 1e6}
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(512, 512) for _ in range(3)))
+
+
+def built(habit, mesh=None):
+    model = network()
+    if "fsdp" in habit:
+        policy = fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32) if "bf16" in habit else fsdp.MixedPrecisionPolicy()
+        mesh = hybrid_mesh(CPU, 1) if "hybrid" in habit else mesh
+        for each in (*model[:2], model):
+            fsdp.fully_shard(each, mesh=mesh, mp_policy=policy)
+    else:
+        model = DistributedDataParallel(model, bucket_cap_mb=100)  # under gloo, PowerSGD hangs with several buckets
+    if "fp16" in habit:
+        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    if "PowerSGD" in habit:
+        model.register_comm_hook(powerSGD_hook.PowerSGDState(None, 32, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
+    if "ZeRO" in habit:
+        return model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.01)
+    return model, torch.optim.SGD(model.parameters(), 0.01)
+
+
+def train(model, optimizer, habit, steps=STEPS):
+    """Returns the bytes that the kernel has counted."""
+    dist.barrier()
+    before = bytes_sent()
+    for _ in range(steps):
+        if "two passes" in habit and "fsdp" in habit:
+            model.set_requires_gradient_sync(False)
+            model(torch.randn(4, 512)).square().mean().backward()
+            model.set_requires_gradient_sync(True)
+        elif "two passes" in habit:
+            with model.no_sync():
+                model(torch.randn(4, 512)).square().mean().backward()
+        model(torch.randn(4, 512)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    dist.barrier()
+    return bytes_sent_at_the_end() - before
+
+
+def plain_and_attached(habit):
+    dist.init_process_group("gloo")
+    plain = train(*built(habit), habit)
+    with under_attach(host_size=1) as said:
+        model, optimizer = built(habit)
+        if "fsdp" in habit:
+            model(torch.zeros(1, 512))  # the replicas' first weights cross the link here
+            model.reshard()
+        ours = train(model, optimizer, habit)
+    return plain, ours, str(said)
+
+
+def in_bytes(text):
+    number, unit = text.split()
+    return float(number) * UNITS[unit]
+
+
+@pytest.mark.new_processes
+@pytest.mark.parametrize(
+    ("habit", "baseline"),
+    [
+        ("two passes", "torch DDP's"),
+        ("fp16", "fp16_compress_hook's"),
+        ("PowerSGD", "powerSGD_hook's estimated"),
+        ("ZeRO", "torch DDP's"),
+        ("fsdp", "FSDP2's estimated"),
+        ("fsdp, bf16, two passes", "FSDP2's estimated"),
+        ("fsdp, hybrid, two passes", "FSDP2's estimated"),
+    ],
+)
+def test_both_figures_are_those_of_the_kernel(launched, habit, baseline):
+    for plain, ours, said in launched(2, plain_and_attached, habit):
+        found = re.search(rf"between hosts +(\S+ .B) from this host, \S+ less than {baseline} (\S+ .B)", said)
+        assert found, said
+        assert in_bytes(found[1]) == pytest.approx(ours, rel=0.04)
+        assert in_bytes(found[2]) == pytest.approx(plain, rel=0.04)
+        assert ("the optimizer    has sent" in said) == (habit == "ZeRO")
+        assert "of the time for the network" in said
+        assert "for this worker's own coding" in said
+
+
+def by_a_call(habit):
+    """Returns the kernel's count without disttrain, and the summary of ``attach()``, which is also a Trainer's."""
+    dist.init_process_group("gloo")
+    plain = train(*built(habit), habit)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LOCAL_RANK", "0")
+        model, optimizer = built(habit, mesh_inside_hosts("cpu") if "fsdp" in habit else None)
+        exchange = disttrain.attach(model, optimizer, "quantized")
+        train(model, optimizer, habit)
+        exchange.finish()
+    return plain, exchange.summary()
+
+
+@pytest.mark.parametrize("habit", ["ZeRO", "fsdp", "fsdp, hybrid"])
+def test_a_call_of_attach_has_the_same_baseline(launched, habit):
+    for plain, summary in launched(2, by_a_call, habit):
+        assert summary["own_exchange"]["bytes"] == pytest.approx(plain, rel=0.04)
+        assert summary["own_exchange"]["is_estimate"] == (habit != "ZeRO")
+        assert ("optimizer_bytes" in summary) == (habit == "ZeRO")
+
+
+@pytest.mark.parametrize(
+    ("strategy", "own_bytes", "coding_seconds", "sending_seconds", "advised"),
+    [
+        ("quantized", 800, 40, 2, "ddp_cast"),  # 16 bits need 8 s, and 32 bits 16 s
+        ("quantized", 800, 40, 0.5, "ddp"),  # casting would save 2 of 100 s
+        ("quantized", 400, 40, 2, "ddp"),  # the program has 16 bits itself
+        ("quantized", 800, 40, 15, None),  # 16 bits would wait 45 s longer
+        ("quantized", 800, 4, 0.01, None),  # it is not worth a change
+        ("ddp_cast", 800, 10, 0.5, "ddp"),
+        ("ddp", 800, 40, 0.5, None),
+    ],
+)
+def test_a_better_setting_is_named_only_if_coding_has_cost_more_than_it_saved(
+    strategy, own_bytes, coding_seconds, sending_seconds, advised
+):
+    own = OwnExchange(num_bytes=own_bytes, cast_bytes=400)
+    sent = 400 if strategy == "ddp_cast" else 100
+    times = ExchangeTimes(50, 100.0, coding_seconds, sending_seconds)
+    entries = advice_entries(strategy, sent, own, times)
+    summary = {"wire_bytes": sent, "ddp_wire_bytes": own_bytes, "exposed_seconds": 50.0, "seconds": 100.0} | entries
+    advice = [line for line in network_lines(summary) if line.startswith("advice")]
+    assert [line.rpartition("strategy.name=")[2] for line in advice] == ([advised] if advised else [])
+    assert all(f"coding took {coding_seconds:.1f} s, and saved an estimated" in line for line in advice)
+    assert not advice_entries(strategy, sent, own, times._replace(steps=3))
+
+
+def test_the_links_time_leaves_out_the_waits_for_a_late_worker(monkeypatch):
+    now = 0.0
+    monkeypatch.setattr("disttrain.worlds.coding_time.moment_on", lambda device: now)
+    coding = CodingTime()
+    for size, seconds in [(1000, 1.0), (10, 0.25), (1000, 30.0), (10, 0.25)] * 5:
+        with coding.message(CPU) as interval:
+            interval[KIND] = size
+            now += seconds
+        coding.within(now, 0.0)
+    assert coding.sending_seconds() == 10 * 1.0 + 10 * 0.25
