@@ -295,7 +295,7 @@ _ENGINES = "federated federated.engines"
 _LOCAL = "strategies strategies.local_updates"
 
 NAMES = [
-    ("config.load", "config.overrides", "from_overrides"),
+    ("config.load", "config.overrides", "Keys from_overrides"),
     ("tools.attaching.layers", "tools.attaching.checking", "names_a_strategy"),
     ("tools.programs.averaging", "tools.programs.own_hooks", "HOOKS_THAT_ONLY_AVERAGE"),
     ("compression", "compression.base", "CompressorConfig>Compressor"),
