@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import nn
 
+from disttrain.core.dtensors import sharded_parts
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
 from disttrain.driver.gain import OwnExchange, advice_entries, gain_entries
-from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -73,7 +73,11 @@ class FixedMembership(Membership):
         self._account = account
         self._attached = account.attached
         self._has_others = account.world.size > 1
-        self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo) if self._has_others else None
+        self._of_fsdp: OwnExchange | None = None
+        if self._has_others and sharded_parts(self._attached.module):
+            from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
+
+            self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
 
     def data_part(self) -> tuple[int, int]:
         return self._attached.weights.data_part
