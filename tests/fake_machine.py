@@ -29,6 +29,9 @@ class Event:
     def query(self):
         return True
 
+    def synchronize(self):
+        """Returns at once, because the fake GPU finishes each operation in its call."""
+
     def elapsed_time(self, other):
         assert self.enable_timing
         assert other.enable_timing

@@ -40,7 +40,7 @@ ELSEWHERE = {
         "hub/private/test_processes.py::test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again"
     ),
     ("trainers.md", "disttrain attach"): "tools/test_attaching.py::test_two_sites_of_trls_command_line_meet_at_a_hub",
-    ("own_program.md", "disttrain profile"): "tools/profiling/test_command.py::test_a_save_on_one_host_ends_the_trial_on_both",
+    ("own_program.md", "disttrain profile"): "tools/profiling/test_command.py::test_two_hosts_leave_their_folder_as_it_was",
     ("own_program.md", "CommHookState"): "integrations/test_comm_hook.py::test_the_hook_gives_the_weights_of_attach",
     ("configs/plm/README.md", "run.py"): "training/test_plm_recipe.py::test_all_stages_run_once",
     ("cluster.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",

@@ -110,8 +110,9 @@ def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool 
     """Time some dozen steps of a command, end it, and say whether the network is its problem, and what fewer bits would gain.
 
     The command is the one with which you train, on every host. Its model must be in torch's DDP or FSDP2, also through
-    Accelerate, Fabric or a Trainer. It is ended before it saves by torch or safetensors, or deletes an older file. Its own
-    output goes to stderr.
+    Accelerate, Fabric or a Trainer. Its steps are true training steps. Afterwards the files that it has written are removed,
+    and those that it has changed or deleted are put back. Uploads cannot be undone, so switch them off. It needs Linux 5.5 or
+    later. The command's own output goes to stderr.
 
     For example: disttrain profile torchrun --nproc-per-node 8 train.py
 

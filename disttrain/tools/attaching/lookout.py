@@ -31,7 +31,6 @@ class Lookout:
 
     def __init__(self, receipt: Path) -> None:
         self._receipt = receipt
-        self._mark = os.fsencode(os.path.realpath(sitecustomize.__file__))
         self._started = time.monotonic()
         self._next_look = self._started + FIRST_PAUSE_SECONDS
 
@@ -46,13 +45,15 @@ class Lookout:
     def _look(self) -> None:
         for process in psutil.Process().children(recursive=True):
             with suppress(psutil.Error, OSError):  # it has ended, or is another user's
-                if self._is_unreached(process.pid):
+                if is_unreached(process.pid):
                     program, *arguments = process.cmdline() or ["python"]
                     logger.warning(UNREACHED.format(" ".join([os.path.basename(program), *arguments[:2]])[:100]))
                     self.has_warned = True
                     return
 
-    def _is_unreached(self, pid: int) -> bool:
-        """Reads twice, because the list of a process that is ending, or starting another program, may be cut short."""
-        lists = (Path(f"/proc/{pid}/maps").read_bytes() for _ in range(2))
-        return all(TORCH in mapped and self._mark not in mapped for mapped in lists)
+
+def is_unreached(pid: int) -> bool:
+    """Reads twice, because the list of a process that is ending, or starting another program, may be cut short."""
+    mark = os.fsencode(os.path.realpath(sitecustomize.__file__))
+    lists = (Path(f"/proc/{pid}/maps").read_bytes() for _ in range(2))
+    return all(TORCH in mapped and mark not in mapped for mapped in lists)

@@ -1,7 +1,8 @@
 """Draws conclusions from the times of a trial's steps: where a step's time goes, what holds it up most, and what would help.
 
-The network's part is what a step gains without any exchange. The rest of the step is divided by the times of those steps, in
-which no worker waits for another before its backward pass has ended.
+The network's part is what a step gains if its exchange takes no time. The rest of the step is divided by the times of those
+steps, in which no worker's clock runs while it waits for another. What lies between two steps comes in bursts, as rollouts and
+evaluations do, so all exchanges get its mean over the whole trial.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,17 +23,22 @@ LEAST_SHARE = 0.15
 """A smaller part of a step is no cause, and a smaller gain no reason for a change. A dozen steps do not measure much better."""
 AS_GOOD = 1.1
 """More bits are advised if they take at most this many times as long as the fastest exchange."""
+BEYOND_THE_LINK = 4.0
+"""An exchange may take this many times as long as its bytes and messages need on the measured link."""
 
-Cause = Literal["network", "input", "slower workers", "none"]
-Workers = Sequence[Mapping[str, Any]]
-"""For each worker, its ``steps`` and its ``peak_bytes`` under one exchange."""
+Cause = Literal["network", "input", "slower workers", "optimizer", "none", "unclear"]
+Contradiction = Literal["below the limit", "beyond the link", "spread"]
+Step = Sequence[Mapping[str, float]]
+"""Each worker's times in one step."""
 
 
 @dataclass(frozen=True)
 class TimedExchange:
     step_seconds: float
     peak_bytes: int | None
-    """The most of any worker; None if the system does not tell."""
+    """The most of any worker in the first turn; None if the system does not tell."""
+    spread_seconds: tuple[float, float]
+    """The step of the fastest turn and of the slowest. After only one turn, its fastest and slowest step."""
 
 
 @dataclass(frozen=True)
@@ -49,48 +55,108 @@ class Findings:
     advised: str | None
     """The exchange that is worth taking, if any."""
     cut_short: str
-    """Why exchanges are missing; empty if the trial was finished."""
+    """Why turns are missing; empty if the trial was finished."""
+    link_seconds: float
+    """An estimate of what the program's own exchange needs on the measured link."""
+    sending_optimizers: list[str]
+    """The classes of the optimizers that make collectives in their step."""
+    optimizer_seconds: float
+    contradictions: list[Contradiction]
+    """If there is any, the cause is unclear, and nothing is advised."""
     has_measured_loss: bool = False
+
+
+@dataclass(frozen=True)
+class _Turn:
+    exchange: str
+    steps: list[Step]
+    peak_bytes: int | None
+
+    @property
+    def timed(self) -> list[Step]:
+        return self.steps[1:]  # the first has the switch
 
 
 def findings_of(results: Mapping[str, Any], inside_hosts: Mapping[str, Any] | None, cut_short: str) -> Findings:
     """``inside_hosts`` are the results of a second start, in which a model was sharded inside each host."""
-    timed: dict[str, Workers] = dict(results["exchanges"])
-    for name, workers in (inside_hosts or {}).get("exchanges", {}).items():
-        timed["exact" if name == "own" else name] = workers
-    has_loader = any(step["in_loaders"] for workers in timed.values() for worker in workers for step in worker["steps"])
-    input_key = "in_loaders" if has_loader else "between_steps"
-    exchanges = {name: _timed(timed[name], input_key) for name in ("own", *SETTINGS, "none") if name in timed}
-    parts = _parts(exchanges["own"].step_seconds, exchanges["none"].step_seconds, timed["none"], input_key)
-    cause = _cause(parts)
-    own_seconds = [median(step["until_ready"] - step[input_key] for step in worker["steps"]) for worker in timed["none"]]
+    turns = _turns_of(results, {})
+    steps = [step for turn in turns for step in turn.steps]
+    has_loader = any(worker["in_loaders"] for step in steps for worker in step)
+    between = fmean(_most(step, "between_steps") for step in steps)
+    input_seconds = fmean(_most(step, "in_loaders") for step in steps) if has_loader else between
+    turns += _turns_of(inside_hosts or {"turns": []}, {"own": "exact"})
+    by_name = {name: [each for each in turns if each.exchange == name] for name in ("own", *SETTINGS, "none")}
+    exchanges = {name: _timed(its_turns, between) for name, its_turns in by_name.items() if its_turns}
+    limits = [step for turn in by_name["none"] for step in turn.timed]
     setting = results["setting"] | {"passes_in_a_step": results["passes_in_a_step"], "own_hook": results.get("own_hook")}
+    link_seconds = _link_seconds(setting, limits)
+    sending = sorted({name for turn in results["turns"] for worker in turn["workers"] for name in worker["sending"]})
+    optimizer_seconds = median(_most(step, "in_optimizers") for step in limits)
+    not_work = ("between_steps", "in_optimizers") if sending else ("between_steps",)  # there, a worker may wait for others
+    lag = median(_lag(step, not_work) for step in limits)
+    parts = _parts(exchanges["own"].step_seconds, exchanges["none"].step_seconds, lag, input_seconds)
+    cause = _cause(parts, optimizer_seconds if sending else 0.0)
     advised = _advised(exchanges) if cause == "network" else None
-    return Findings(setting, exchanges, parts, has_loader, own_seconds.index(max(own_seconds)), cause, advised, cut_short)
+    contradictions = _contradictions(exchanges, link_seconds, advised)
+    return Findings(
+        setting=setting,
+        exchanges=exchanges,
+        step=parts,
+        has_data_loader=has_loader,
+        slowest_worker=_slowest_worker(limits, not_work),
+        cause="unclear" if contradictions else cause,
+        advised=None if contradictions else advised,
+        cut_short=cut_short,
+        link_seconds=link_seconds,
+        sending_optimizers=sending,
+        optimizer_seconds=optimizer_seconds,
+        contradictions=contradictions,
+    )
 
 
-def _by_step(workers: Workers, key: str) -> list[tuple[float, ...]]:
-    """Returns for each step all workers' seconds of one kind."""
-    return list(zip(*([step[key] for step in worker["steps"]] for worker in workers), strict=True))
+def _turns_of(results: Mapping[str, Any], renamed: Mapping[str, str]) -> list[_Turn]:
+    turns = []
+    for turn in results["turns"]:
+        steps: list[Step] = list(zip(*(worker["steps"] for worker in turn["workers"]), strict=True))
+        peaks = [worker["peak_bytes"] for worker in turn["workers"]]
+        turns.append(_Turn(renamed.get(turn["exchange"], turn["exchange"]), steps, None if None in peaks else max(peaks)))
+    return turns
 
 
-def _timed(workers: Workers, input_key: str) -> TimedExchange:
-    """Input comes in bursts, so its mean counts. Of the rest it is the median, because a program may evaluate in between."""
-    inputs = [max(each) for each in _by_step(workers, input_key)]
-    rests = [fmean(wholes) - its_input for wholes, its_input in zip(_by_step(workers, "whole"), inputs, strict=True)]
-    peaks = [worker["peak_bytes"] for worker in workers]
-    return TimedExchange(median(rests) + fmean(inputs), None if None in peaks else max(peaks))
+def _most(step: Step, key: str) -> float:
+    return max(worker[key] for worker in step)
 
 
-def _parts(own: float, limit: float, workers: Workers, input_key: str) -> dict[str, float]:
-    """Divides the ``own`` step. The ``limit`` is the step without an exchange, and ``workers`` have its times."""
-    inputs = _by_step(workers, input_key)
-    lags = [
-        (max(ready) - median_low(ready)) - (max(its_inputs) - median_low(its_inputs))
-        for ready, its_inputs in zip(_by_step(workers, "until_ready"), inputs, strict=True)
-    ]
-    input_seconds = min(limit, fmean(max(each) for each in inputs))
-    lag = min(limit - input_seconds, max(0.0, median(lags)))
+def _work(worker: Mapping[str, float], not_work: Sequence[str]) -> float:
+    return worker["whole"] - sum(worker[key] for key in not_work)
+
+
+def _lag(step: Step, not_work: Sequence[str]) -> float:
+    """Returns how much longer a step without an exchange lasts than a typical worker's work, if that alone is the cause."""
+    longest = _most(step, "whole") - sum(_most(step, key) for key in not_work)
+    return longest - median_low(_work(worker, not_work) for worker in step)
+
+
+def _inner_seconds(step: Step, exchange: str) -> float:
+    """Returns a step's time without that between steps. Under any exchange, all workers would wait for the slowest."""
+    whole = _most(step, "whole") if exchange == "none" else fmean(worker["whole"] for worker in step)
+    return max(0.0, whole - _most(step, "between_steps"))
+
+
+def _timed(turns: Sequence[_Turn], between: float) -> TimedExchange:
+    seconds = [[_inner_seconds(step, turn.exchange) + between for step in turn.timed] for turn in turns]
+    samples = [median(each) for each in seconds] if len(turns) > 1 else seconds[0]
+    return TimedExchange(median(step for each in seconds for step in each), turns[0].peak_bytes, (min(samples), max(samples)))
+
+
+def _slowest_worker(limits: Sequence[Step], not_work: Sequence[str]) -> int:
+    seconds = [median(_work(each, not_work) for each in its_steps) for its_steps in zip(*limits, strict=True)]
+    return seconds.index(max(seconds))
+
+
+def _parts(own: float, limit: float, lag: float, input_seconds: float) -> dict[str, float]:
+    """Divides the ``own`` step. The ``limit`` is the step whose exchange takes no time."""
+    lag = min(limit - input_seconds, max(0.0, lag))
     scale = min(1.0, own / limit)  # noise may put the limit above the program's own step
     return {
         "computing": scale * (limit - input_seconds - lag),
@@ -100,13 +166,50 @@ def _parts(own: float, limit: float, workers: Workers, input_key: str) -> dict[s
     }
 
 
-def _cause(parts: Mapping[str, float]) -> Cause:
-    causes: tuple[Cause, ...] = ("network", "input", "slower workers")
-    largest = max(causes, key=lambda each: parts[each])
-    return largest if parts[largest] >= LEAST_SHARE * sum(parts.values()) else "none"
+def _link_seconds(setting: Mapping[str, Any], limits: Sequence[Step]) -> float:
+    """Estimates the time of a step's collectives. An all-reduce sends its bytes twice, and FSDP also gathers twice."""
+    num_workers = len(limits[0])
+    copies = (4 if setting["is_sharded"] else 2) * (num_workers - 1) / num_workers
+    num_bytes = setting["model_bytes"] if setting["is_sharded"] else setting["gradient_bytes"]
+    sending = copies * num_bytes * setting["passes_in_a_step"] / setting["link_bytes_per_second"]
+    return float(sending + 2 * setting["latency_seconds"] * median(_most(step, "num_pauses") for step in limits))
+
+
+def _cause(parts: Mapping[str, float], in_a_sending_optimizer: float) -> Cause:
+    causes: dict[Cause, float] = {
+        "network": parts["network"],
+        "input": parts["input"],
+        "slower workers": parts["slower workers"],
+        "optimizer": in_a_sending_optimizer,
+    }
+    least = LEAST_SHARE * sum(parts.values())
+    if causes["network"] >= least:  # its remedy needs no edit, and the report names the optimizer in any case
+        del causes["optimizer"]
+    largest = max(causes, key=lambda each: causes[each])
+    return largest if causes[largest] >= least else "none"
 
 
 def _advised(exchanges: Mapping[str, TimedExchange]) -> str | None:
     enough = (1 - LEAST_SHARE) * exchanges["own"].step_seconds
     seconds = {name: each.step_seconds for name, each in exchanges.items() if SETTINGS.get(name) and each.step_seconds <= enough}
     return next((name for name, each in seconds.items() if each <= AS_GOOD * min(seconds.values())), None)
+
+
+def _contradictions(exchanges: Mapping[str, TimedExchange], link_seconds: float, advised: str | None) -> list[Contradiction]:
+    own = exchanges["own"]
+    limit = exchanges["none"]
+    least = LEAST_SHARE * own.step_seconds
+    network = own.step_seconds - limit.step_seconds
+    found: list[Contradiction] = []
+    if limit.step_seconds - min(each.step_seconds for each in exchanges.values()) >= least:
+        found.append("below the limit")
+    if network >= least and network > BEYOND_THE_LINK * link_seconds:
+        found.append("beyond the link")
+    if network >= least:
+        gains = [limit] if advised is None else [limit, exchanges[advised]]
+        is_open = any(each.spread_seconds[1] >= own.spread_seconds[0] for each in gains)
+    else:  # the noise may hide a cost that the link makes likely
+        is_open = link_seconds >= least and own.spread_seconds[1] - limit.spread_seconds[0] >= 2 * least
+    if is_open:
+        found.append("spread")
+    return found

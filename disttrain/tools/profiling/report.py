@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from disttrain.core.formatting import readable_bytes
-from disttrain.tools.profiling.findings import SETTINGS, Findings
+from disttrain.tools.profiling.findings import SETTINGS, Contradiction, Findings
 
 WIDTH = 100
 RULE = "-" * WIDTH
@@ -24,8 +24,10 @@ NO_LOSS = "No loss was measured. Fewer bits change the gradients a little, so co
 def block_lines(findings: Findings) -> list[str]:
     """Returns the lines that can be pasted into a bug report. They have no name of a host, a file or a parameter."""
     lines = [RULE, *_setting_lines(findings.setting), "", *_step_lines(findings), "", *_exchange_lines(findings), ""]
+    for each in findings.contradictions:
+        lines += textwrap.wrap(_contradiction(each, findings), WIDTH)
     if findings.cut_short:
-        lines.append(f"Some exchanges were not timed, because {findings.cut_short}.")
+        lines.append(f"Some turns were not timed, because {findings.cut_short}.")
     return [*lines, NO_LOSS, RULE]
 
 
@@ -54,16 +56,32 @@ def _step_lines(findings: Findings) -> list[str]:
     lines += [f"  {name:<16}{_milliseconds(each):>12}{each / whole:>7.0%}" for name, each in findings.step.items()]
     if not findings.has_data_loader:
         lines.append("The loop asks no DataLoader, so input is all that lies between the optimizer and the next forward pass.")
+    if findings.sending_optimizers:
+        names = " and ".join(findings.sending_optimizers)
+        lines.append(f"The optimizer sends by itself: {names}.")
+        step = _milliseconds(findings.optimizer_seconds)
+        lines.append(f"Its step takes {step}. That counts as computing, and no strategy shortens it.")
     return lines
 
 
 def _exchange_lines(findings: Findings) -> list[str]:
     own = findings.exchanges["own"].step_seconds
-    lines = [f"{'exchange':<28}{'step':>12}{'speed-up':>10}{'peak memory':>14}"]
+    lines = [f"{'exchange':<28}{'step':>12}{'spread of turns':>24}{'speed-up':>10}{'peak memory':>14}"]
     for name, each in findings.exchanges.items():
         memory = "unknown" if each.peak_bytes is None else readable_bytes(each.peak_bytes)
-        lines.append(f"{LABELS[name]:<28}{_milliseconds(each.step_seconds):>12}{own / each.step_seconds:>10.2f}{memory:>14}")
+        spread = " to ".join(map(_milliseconds, each.spread_seconds)).replace(" ms to", " to")
+        step = _milliseconds(each.step_seconds)
+        lines.append(f"{LABELS[name]:<28}{step:>12}{spread:>24}{own / each.step_seconds:>10.2f}{memory:>14}")
     return lines
+
+
+def _contradiction(kind: Contradiction, findings: Findings) -> str:
+    if kind == "below the limit":
+        return "The rows contradict each other: the limit has come out slower than a step with an exchange."
+    if kind == "spread":
+        return "The rows contradict each other: the turns of one exchange differ more than the exchanges do."
+    return (f"The rows contradict the link: the network seems to take {_milliseconds(findings.step['network'])} of a step, whose "
+            f"exchange needs an estimated {_milliseconds(findings.link_seconds)} on that link.")  # fmt: skip
 
 
 def _milliseconds(seconds: float) -> str:
@@ -81,13 +99,18 @@ def advice_lines(findings: Findings, command: Sequence[str]) -> list[str]:
 def _advice(findings: Findings) -> str:
     if findings.cause == "none":
         return "The network is not your problem, and neither is input or a slower worker. Keep your command:"
+    if findings.cause == "unclear":
+        return "These times allow no advice. Other load on the machines is the usual cause. Look again when they are quiet:"
+    if findings.cause == "optimizer":
+        return (f"The optimizer's step takes {findings.optimizer_seconds / sum(findings.step.values()):.0%} of a step, and sends "
+                "by itself. If memory allows, take an optimizer that sends nothing. Then look again:")  # fmt: skip
     share = f"{findings.step[findings.cause] / sum(findings.step.values()):.0%} of a step"
     if findings.cause == "network":
         return f"The network takes {share}. {_advice_for_the_network(findings)}"
     if findings.cause == "input":
         fix = "Give the DataLoader more workers, or prepare the data ahead of time"
         if not findings.has_data_loader:
-            fix = "Prepare batches in the background, and log less often"
+            fix = "Prepare batches or rollouts in the background, and log, evaluate and save less often"
         return f"Input takes {share}, and is your first problem. {fix}. Then look again:"
     return (f"Waiting for slower workers takes {share}, and is your first problem. Worker {findings.slowest_worker} is the "
             "slowest: see what else runs on its device, and give all workers equal batches. Then look again:")  # fmt: skip
@@ -98,7 +121,7 @@ def _advice_for_the_network(findings: Findings) -> str:
         speed = findings.exchanges["own"].step_seconds / findings.exchanges[findings.advised].step_seconds
         return f"With {findings.advised}, your program makes {speed:.2f} times as many steps:"
     if findings.cut_short:
-        return "Let the program train for 64 steps without saving, so that all exchanges are timed:"
+        return "Let the program train for 64 steps, so that all exchanges are timed:"
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
         return "No strategy replaces what FSDP sends inside a mesh. If memory allows, take DDP, and look again:"
     return "Coding fewer bits takes about the time that it saves here. Accumulate gradients over more passes, and look again:"

@@ -1,16 +1,16 @@
 """Switches a model between ways to exchange its gradients, while the program trains. Only a trial may do that.
 
-Without an exchange the workers' weights part, and a sharded model computes with wrong weights. Only the time is right.
+Every step remains a true training step. For the limit, the program's own exchange is still made, but while the clock is paused.
 
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
 
-import gc
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from types import SimpleNamespace
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,14 +21,15 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.dtensors import reshard
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced
-from disttrain.driver.sharded.counting import parameter_groups
-from disttrain.driver.sharded.hybrid import ReplicaSwitch
+from disttrain.driver.sharded import unused
 from disttrain.integrations.comm_hook import CommHookState, comm_hook
 from disttrain.strategies import StrategyConfig
+from disttrain.strategies.base import Strategy
+from disttrain.tools.programs.optimizer_steps import process_groups
 from disttrain.tools.programs.sharded_hook import has_replicas, hook_into_shards
 from disttrain.tools.programs.watch import OwnHook
 
-TriedExchange = StrategyConfig | Literal["own", "none"]
+Pause = Callable[[], AbstractContextManager[None]]
 
 
 class Switchable(ABC):
@@ -43,7 +44,6 @@ class Switchable(ABC):
     def __init__(self, module: nn.Module, on_exchange: Callable[["Switchable"], None]) -> None:
         self.module = module
         self._on_exchange = on_exchange
-        self._undo = ExitStack()
         self.trained = [each for each in module.parameters() if each.requires_grad]
         self.device = self.trained[0].device
 
@@ -51,27 +51,17 @@ class Switchable(ABC):
     def takes_strategies(self) -> bool:
         return True
 
-    def take(self, exchange: TriedExchange) -> None:
-        """Frees the present exchange's state, and goes on with another. All processes must call it, outside backward."""
-        self._undo.close()
-        gc.collect()
-        if exchange == "none":
-            self._exchange_nothing()
-        elif isinstance(exchange, StrategyConfig):
-            self._exchange_by(exchange)
+    @abstractmethod
+    def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
+        """Makes each collective of the program's own exchange inside ``pause()``, until ``undo`` is closed."""
 
-    def before_pass(self) -> None:  # noqa: B027
-        """Runs before each forward pass."""
+    @abstractmethod
+    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
+        """Lets a strategy average the gradients until ``undo`` is closed. All processes must call it, outside backward."""
 
     def _note_an_exchange(self, *_: Tensor) -> None:
         self.has_trained = True
         self._on_exchange(self)
-
-    @abstractmethod
-    def _exchange_nothing(self) -> None: ...
-
-    @abstractmethod
-    def _exchange_by(self, config: StrategyConfig) -> None: ...
 
 
 class SwitchableDDP(Switchable):
@@ -81,26 +71,37 @@ class SwitchableDDP(Switchable):
 
     def __init__(self, ddp: DistributedDataParallel, on_exchange: Callable[[Switchable], None]) -> None:
         super().__init__(ddp, on_exchange)
-        self.hook: OwnHook | None = OwnHook(ddp.process_group, allreduce_hook)
+        self.hook = OwnHook(ddp.process_group, allreduce_hook)
+        self._pause: Pause | None = None
+        self._states: dict[str, CommHookState] = {}  # kept between turns, because each has process groups
 
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         if bucket.is_last():
             self._note_an_exchange()
-        if self.hook is not None:
+        if self._pause is None:
             return self.hook.call(self.hook.state, bucket)
-        done: torch.futures.Future[Tensor] = torch.futures.Future(devices=[self.device] if self.device.type == "cuda" else [])
-        done.set_result(bucket.buffer())
-        return done
+        with self._pause():
+            mean = self.hook.call(self.hook.state, bucket)
+            mean.wait()
+        return mean
 
-    def before_pass(self) -> None:
-        if self.hook is None:  # in a broadcast of buffers, a worker that waits would seem to compute
-            self.module.require_forward_param_sync = False
+    def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
+        undo.enter_context(replaced(self, "_pause", pause))
+        # In a broadcast of buffers, a worker that waits would seem to compute. A copy of the model must not get this wrapper.
+        broadcast = DistributedDataParallel._sync_buffers
 
-    def _exchange_nothing(self) -> None:
-        self._undo.enter_context(replaced(self, "hook", None))
+        def sync_buffers(ddp: DistributedDataParallel) -> None:
+            with pause():
+                broadcast(ddp)  # type: ignore[no-untyped-call]
 
-    def _exchange_by(self, config: StrategyConfig) -> None:
-        self._undo.enter_context(replaced(self, "hook", OwnHook(CommHookState(self.module, config), comm_hook)))
+        undo.enter_context(replaced(DistributedDataParallel, "_sync_buffers", sync_buffers))
+
+    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
+        if repr(config) not in self._states:
+            self._states[repr(config)] = CommHookState(self.module, config)
+        state = self._states[repr(config)]
+        undo.enter_context(replaced(self, "hook", OwnHook(state, comm_hook)))
+        return state.strategy
 
     def __reduce__(self) -> Any:
         """Lets the DDP module be copied, as in ``DDPRoute``."""
@@ -117,26 +118,44 @@ class SwitchableFSDP(Switchable):
     def takes_strategies(self) -> bool:
         return self._has_replicas
 
-    def _exchange_nothing(self) -> None:
-        if self._has_replicas:
-            ReplicaSwitch(self.module, self.device, self._undo).keep_apart()
-        for group in parameter_groups(self.module):
-            self._undo.enter_context(replaced(group, "_all_gather_comm", _WithoutMessages()))
-            self._undo.enter_context(replaced(group, "_reduce_scatter_comm", _WithoutMessages()))
+    def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
+        """Also pauses for the all-gathers of other sharded models, such as a frozen reference."""
+        from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
-    def _exchange_by(self, config: StrategyConfig) -> None:
+        for module in (_fsdp_collectives, unused):  # a strategy's turn leaves the second one's small all-reduce in every pass
+            undo.enter_context(replaced(module, "dist", _UntimedCollectives(vars(module)["dist"], pause)))
+
+    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
         reshard(self.module)
-        hook_into_shards(self.module, config, self._undo)
+        made: list[dist.ProcessGroup] = []
+        undo.callback(_destroy, made)  # after the hooks are gone
+        before = set(process_groups())
+        strategy = hook_into_shards(self.module, config, undo)
+        made += [each for each in process_groups() if each not in before]
+        return strategy
 
 
-class _WithoutMessages:
-    """Stands in for FSDP's all-gather or reduce-scatter. It takes this process's shard for every other one's."""
+def _destroy(groups: list[dist.ProcessGroup]) -> None:
+    """Each turn makes new process groups, and under nccl each of them takes memory on the GPU."""
+    for group in reversed(groups):
+        if group in process_groups():
+            dist.destroy_process_group(group)
 
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
 
-    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: dist.ProcessGroup, **_: Any) -> None:
-        if output_tensor.numel() > input_tensor.numel():
-            output_tensor.view(group.size(), -1).copy_(input_tensor.clone())  # the input is a part of the output
-        elif output_tensor.data_ptr() != input_tensor.data_ptr():
-            output_tensor.copy_(input_tensor.view(group.size(), -1)[group.rank()])
+class _UntimedCollectives:
+    """Stands in for ``torch.distributed`` in a module that makes collectives. FSDP's all-reduce has no other seam."""
+
+    def __init__(self, inner: Any, pause: Pause) -> None:
+        self._inner = inner
+        self._pause = pause
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._inner, name)
+        return partial(self._call, attribute) if name.startswith(("all_gather", "reduce_scatter", "all_reduce")) else attribute
+
+    def _call(self, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._pause():
+            work = collective(*args, **kwargs)
+            if work is not None:
+                work.wait()
+        return work

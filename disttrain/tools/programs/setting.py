@@ -35,6 +35,7 @@ def setting_of(world: TorchWorld, models: Sequence[Switchable]) -> dict[str, Any
         "takes_strategies": all(each.takes_strategies for each in models),
         "trained_parameters": sum(each.numel() for each in trained),
         "gradient_bytes": gradient_bytes,
+        "model_bytes": sum(each.numel() * each.element_size() for model in models for each in model.module.parameters()),
     }
 
 

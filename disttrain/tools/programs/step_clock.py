@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from disttrain.core.wrapping import replaced
 from disttrain.worlds.coding_time import Moment, moment_on
 
 Interval = tuple[Moment, Moment]
@@ -18,12 +19,13 @@ Interval = tuple[Moment, Moment]
 
 class StepSeconds(NamedTuple):
     whole: float
-    until_ready: float
-    """Until this worker has waited for the others. Only a step without an exchange tells that."""
+    """Without the pauses."""
     in_loaders: float
     """In torch's data loaders."""
     between_steps: float
-    """From the optimizer's step to the next forward pass."""
+    """From the optimizer's step to the next forward pass, and in data loaders at any other time."""
+    in_optimizers: float
+    num_pauses: int
 
 
 @dataclass
@@ -31,6 +33,8 @@ class _OpenStep:
     start: Moment
     loads: list[Interval] = field(default_factory=list)
     gaps: list[Interval] = field(default_factory=list)
+    pauses: list[Interval] = field(default_factory=list)
+    optimizer_steps: list[Interval] = field(default_factory=list)
 
 
 class StepClock:
@@ -41,7 +45,8 @@ class StepClock:
         self._loop = threading.current_thread()
         self._step = _OpenStep(self.now())
         self._stepped: Moment | None = None
-        self._ended: list[tuple[_OpenStep, Moment, Moment]] = []
+        self._is_paused = False
+        self._ended: list[tuple[_OpenStep, Moment]] = []
 
     def now(self) -> Moment:
         return moment_on(self._device)
@@ -57,18 +62,49 @@ class StepClock:
             yield
         finally:
             self._step.loads.append((start, self.now()))
+            if self._stepped is None:
+                self._step.gaps.append(self._step.loads[-1])
 
-    def after_the_optimizer(self) -> None:
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Context whose time is left out of the step. A GPU does nothing else meanwhile.
+
+        It has no effect between two steps, because that time counts alike under all exchanges.
+        """
+        if self._is_paused or self._stepped is not None:
+            yield
+            return
+        self._wait_for_the_device()
+        start = self.now()
+        with replaced(self, "_is_paused", True):
+            yield
+        self._wait_for_the_device()
+        self._step.pauses.append((start, self.now()))
+
+    def _wait_for_the_device(self) -> None:
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)
+
+    def before_the_optimizer(self) -> Moment:
+        self.before_forward()  # with several optimizers, the time since the last one
+        return self.now()
+
+    def after_the_optimizer(self, start: Moment) -> None:
         self._stepped = self.now()
+        self._step.optimizer_steps.append((start, self._stepped))
 
     def before_forward(self) -> None:
         if self._stepped is not None:
             self._step.gaps.append((self._stepped, self.now()))
         self._stepped = None
 
-    def end_step(self, ready: Moment) -> None:
+    def in_backward(self) -> None:
+        """A loop may step one optimizer between a forward pass and its backward pass. That is no time between two steps."""
+        self._stepped = None
+
+    def end_step(self) -> None:
         end = self.now()
-        self._ended.append((self._step, ready, end))
+        self._ended.append((self._step, end))
         self._step = _OpenStep(end)
 
     @property
@@ -77,16 +113,22 @@ class StepClock:
 
     def take(self) -> list[StepSeconds]:
         """Returns the steps that have ended since the last call."""
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         return [
             StepSeconds(
-                whole=_seconds(step.start, end),
-                until_ready=_seconds(step.start, ready),
-                in_loaders=sum(_seconds(*each) for each in step.loads),
-                between_steps=sum(_seconds(*each) for each in step.gaps),
+                whole=_seconds(step.start, end) - _total(step.pauses),
+                in_loaders=_total(step.loads),
+                between_steps=_total(step.gaps),
+                in_optimizers=_total(step.optimizer_steps),
+                num_pauses=len(step.pauses),
             )
-            for step, ready, end in ended
+            for step, end in ended
         ]
+
+
+def _total(intervals: list[Interval]) -> float:
+    return sum(_seconds(*each) for each in intervals)
 
 
 def _seconds(start: Any, end: Any) -> float:

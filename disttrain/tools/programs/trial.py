@@ -1,13 +1,15 @@
-"""The guest of ``disttrain profile``: times a program's steps under each exchange in turn, and then ends the program.
+"""The guest of ``disttrain profile``: times a program's steps under each exchange, and then ends the program.
 
-All processes switch after the same number of backward passes. They cannot count the optimizer's steps for that, because a
-GradScaler skips different ones once the workers' gradients differ. ``tools/profiling/`` draws the conclusions.
+The exchanges take several short turns, so that a change in the machine's load meets them all. All processes switch after the
+same number of backward passes. They cannot count the optimizer's steps for that, because a GradScaler skips some.
+``tools/profiling/`` draws the conclusions.
 """
 
+import gc
 import json
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
@@ -16,9 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.autograd import Variable
-from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from disttrain.core.disk import write_atomically
@@ -27,53 +27,52 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.handshake import introduce
+from disttrain.integrations.comm_hook import follow_the_scale
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.tools.programs.averaging import only_averages
-from disttrain.tools.programs.ending import TrialEnding
-from disttrain.tools.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP, TriedExchange
-from disttrain.tools.programs.old_files import before_losing_old_files
+from disttrain.tools.programs.ending import FINISHED, NO_EXCHANGE, end_trial
+from disttrain.tools.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP
+from disttrain.tools.programs.optimizer_steps import OptimizerSteps
 from disttrain.tools.programs.setting import setting_of
+from disttrain.tools.programs.sharded_hook import has_replicas, start_replicas_alike
 from disttrain.tools.programs.step_clock import StepClock
-from disttrain.tools.programs.watch import Guest, OwnHook
+from disttrain.tools.programs.watch import Guest, LatestScale, OwnHook
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.memory import peak_since_reset, reset_peak_memory
 from disttrain.worlds.process.rendezvous import prepare_gloo
 
-EXCHANGES: dict[str, TriedExchange] = {
-    "own": "own",
-    "none": "none",
-    "4 bits": QuantizedConfig(bits=4),
-    "16 bits": DDPCastConfig(),
-    "2 bits": QuantizedConfig(bits=2),
-}
-"""The most telling come first, because a save ends the trial."""
+STRATEGIES = {"4 bits": QuantizedConfig(bits=4), "16 bits": DDPCastConfig(), "2 bits": QuantizedConfig(bits=2)}
+"""They follow the program's ``own`` exchange and ``none``. The most telling come first, because the program may end."""
 FIRST_STEPS = 3
 """Steps in which torch and the program set themselves up."""
 MOST_FIRST_PASSES = 100
 """If no optimizer of torch has made its first steps after so many passes, every pass counts as a step."""
-UNTIMED_STEPS = 2
-"""Steps after each switch, in which an exchange allocates and compiles."""
-TIMED_STEPS = 10
-FINISHED, SAVED, OVERWRITTEN = "finished", "saved", "overwritten"
-"""The reasons for which a trial ends."""
+ALL_STEPS = 60
+STEPS_IN_A_TURN = 4
+"""In the first of them, an exchange allocates and compiles."""
 
 
 class ProgramTrial(Guest):
-    """Writes its results into the file ``results`` after each exchange, and its reason to end into the file ``ended``."""
+    """Writes its results into the file ``results`` after each turn, and its reason to end into the file ``ended``."""
 
     def __init__(self, results: Path, ended: Path, shards_inside_hosts: bool) -> None:
-        self._results_file, self._ended_file = results, ended
+        self._results_file = results
+        self._ended_file = ended
         self._shards_inside_hosts = shards_inside_hosts
         self._models: dict[nn.Module, Switchable] = {}
         self._first: Switchable | None = None  # the model whose passes are counted
         self._clock: StepClock | None = None
-        self._ending: TrialEnding | None = None
         self._world: TorchWorld | None = None
-        self._results: dict[str, Any] = {"exchanges": {}}
+        self._results: dict[str, Any] = {"turns": []}
         self._present = ""  # the name of the exchange; empty in the first steps
-        self._passes = self._passes_in_a_step = self._passes_agreed_on = 0
+        self._turn = ExitStack()  # closing it brings the program's own exchange back
+        self._passes = 0
+        self._passes_in_a_step = 0
+        self._passes_agreed_on = 0
         self._stepped_after: list[int] = []  # the numbers of passes after which an optimizer has stepped
         self._is_ending_a_pass = False
+        self._loss_scale = LatestScale()
+        self._optimizers = OptimizerSteps(self._after_the_optimizer, partial(end_trial, ended, NO_EXCHANGE))
 
     @property
     def shards_inside_hosts(self) -> bool:
@@ -95,16 +94,15 @@ class ProgramTrial(Guest):
         return OwnHook(None, model.reduce)
 
     def serve_sharded(self, module: nn.Module) -> None:
+        if self._shards_inside_hosts and has_replicas(module):
+            start_replicas_alike(module)
         self._add(SwitchableFSDP(module, self._on_exchange))
 
     def _add(self, model: Switchable) -> None:
         if dist.get_world_size() == 1:
             raise UserError("the program trains in one process, so it uses no network: start it as you do on several GPUs")
         self._models[model.module] = model
-        if self._ending is None:
-            self._ending = TrialEnding(self._ended_file)
-            self._write()
-            before_losing_old_files(partial(self.before_saving, OVERWRITTEN))
+        self._write()
 
     def before_pass(self, model: nn.Module) -> None:
         if self._clock is None:
@@ -113,22 +111,16 @@ class ProgramTrial(Guest):
         self._clock.before_forward()
         if not self._present and self._passes > self._passes_agreed_on:
             self._begin_if_all_are_ready()
-        elif self._present and self._clock.num_steps >= UNTIMED_STEPS + TIMED_STEPS:
+        elif self._present and self._clock.num_steps >= STEPS_IN_A_TURN:
             self._note_the_times()
             self._switch()
-        if model in self._models:
-            self._models[model].before_pass()
-
-    def before_saving(self, reason: str = SAVED) -> None:
-        """Ends the trial, unless the weights are still the program's first ones."""
-        if self._passes:
-            assert self._ending is not None
-            self._ending.end(reason)
 
     # --- counting and timing steps -----------------------------------------------------------------------------------
 
     def _start_the_clock(self, device: torch.device) -> None:
-        self._clock = clock = StepClock(device)
+        clock = StepClock(device)
+        self._clock = clock
+        self._optimizers.clock = clock
         original = _BaseDataLoaderIter.__next__
         process = os.getpid()
 
@@ -140,15 +132,14 @@ class ProgramTrial(Guest):
                 return original(loader)
 
         _BaseDataLoaderIter.__next__ = next_batch  # type: ignore[method-assign,assignment]
-        register_optimizer_step_post_hook(uncompiled(self._after_the_optimizer))
 
-    def _after_the_optimizer(self, *_: Any) -> None:
-        assert self._clock is not None
-        self._clock.after_the_optimizer()
+    def _after_the_optimizer(self) -> None:
         if self._passes and self._passes not in self._stepped_after[-1:]:
             self._stepped_after.append(self._passes)
 
     def _on_exchange(self, model: Switchable) -> None:
+        assert self._clock is not None
+        self._clock.in_backward()
         self._first = self._first or model
         is_in_backward = torch._C._current_graph_task_id() >= 0  # a worker in join() exchanges zeros outside it
         if model is self._first and is_in_backward and not self._is_ending_a_pass:
@@ -160,15 +151,11 @@ class ProgramTrial(Guest):
         assert self._clock is not None
         self._is_ending_a_pass = False
         self._passes += 1
-        if not self._present or self._passes % self._passes_in_a_step:
-            return
-        ready = self._clock.now()
-        if self._present == "none":  # under any exchange, workers would wait for the slowest
-            assert self._world is not None
-            dist.all_reduce(torch.zeros(1, device=self._world.device), group=self._world.group)
-        self._clock.end_step(ready)
+        self._optimizers.note_an_exchange()
+        if self._present and self._passes % self._passes_in_a_step == 0:
+            self._clock.end_step()
 
-    # --- the exchanges, one after another ----------------------------------------------------------------------------
+    # --- the exchanges, turn after turn ------------------------------------------------------------------------------
 
     def _begin_if_all_are_ready(self) -> None:
         """Waits for the first steps, which show how many passes a step has."""
@@ -185,6 +172,8 @@ class ProgramTrial(Guest):
         if self._passes_in_a_step:
             self._results["passes_in_a_step"] = self._passes_in_a_step
             self._results["setting"] = setting_of(self._world, self._trained_models())
+            if os.environ.get("LOCAL_RANK", "0") == "0":
+                logger.info("timing %d steps, in which %d exchanges take turns", ALL_STEPS, len(self._names()))
             self._switch()
 
     def _trained_models(self) -> list[Switchable]:
@@ -193,35 +182,41 @@ class ProgramTrial(Guest):
     def _note_the_times(self) -> None:
         assert self._world is not None
         assert self._clock is not None
-        steps = [each._asdict() for each in self._clock.take()[UNTIMED_STEPS:]]
-        own = {"steps": steps, "peak_bytes": peak_since_reset(self._world.device)}
-        self._results["exchanges"][self._present] = self._world.exchange_metadata(own)
+        steps = [each._asdict() for each in self._clock.take()]
+        own = {"steps": steps, "peak_bytes": peak_since_reset(self._world.device), "sending": sorted(self._optimizers.sending)}
+        self._results["turns"].append({"exchange": self._present, "workers": self._world.exchange_metadata(own)})
         self._write()
 
     def _switch(self) -> None:
-        assert self._ending is not None
         assert self._world is not None
-        left = [name for name in self._names() if name not in self._results["exchanges"]]
-        if not left:
-            self._ending.end(FINISHED)
-        self._present = left[0]
-        if os.environ.get("LOCAL_RANK", "0") == "0":
-            how = {"own": "the program's own exchange", "none": "no exchange at all"}.get(self._present, self._present)
-            logger.info("timing %d steps with %s", UNTIMED_STEPS + TIMED_STEPS, how)
+        num_turns = len(self._results["turns"])
+        names = self._names()
+        if num_turns * STEPS_IN_A_TURN >= ALL_STEPS:
+            end_trial(self._ended_file, FINISHED)
+        self._present = names[num_turns % len(names)]
+        self._turn.close()
+        gc.collect()
         try:
             for model in self._trained_models():
-                model.take(EXCHANGES[self._present])
+                self._begin_the_turn(model)
         except UserError as error:  # all processes have raised it
             self._results["refusal"] = str(error)
-            self._write()
-            self._ending.end(FINISHED)
+            self._turn.close()
+            self._present = "own"
         reset_peak_memory(self._world.device)
 
+    def _begin_the_turn(self, model: Switchable) -> None:
+        assert self._clock is not None
+        if self._present == "none":
+            model.exchange_untimed(self._clock.paused, self._turn)
+        elif self._present != "own":
+            follow_the_scale(model.exchange_by(STRATEGIES[self._present], self._turn), self._loss_scale)
+
     def _names(self) -> list[str]:
-        if not all(each.takes_strategies for each in self._trained_models()):
+        if "refusal" in self._results or not all(each.takes_strategies for each in self._trained_models()):
             return ["own", "none"]
-        return [name for name in EXCHANGES if name != "none"] if self._shards_inside_hosts else list(EXCHANGES)
+        return ["own", *STRATEGIES] if self._shards_inside_hosts else ["own", "none", *STRATEGIES]
 
     def _write(self) -> None:
-        with suppress(FileNotFoundError):  # a launcher has started this process on another host
+        with suppress(FileNotFoundError):  # this process runs unguarded on another host
             write_atomically(self._results_file, json.dumps(self._results))

@@ -3,6 +3,7 @@
 import getpass
 import json
 import os
+import shlex
 import socket
 import subprocess
 import sys
@@ -10,18 +11,30 @@ from pathlib import Path
 
 import pytest
 
+from disttrain.tools.attaching.instructions import Instructions
 from tests.launch.launchers import ROOT, Launched, finished
 from tests.tools.plain_programs import DISTTRAIN, LOOP, ONE_HOST, on_two_hosts
 from tests.waiting import wait_until
 
 PROFILE = [*DISTTRAIN, "profile"]
 ALL = ["own", "16 bits", "4 bits", "2 bits", "none"]
-TRAINER = """
-import torch, transformers
-model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=64, n_embd=32, n_layer=1, n_head=2))
-rows = [{"input_ids": each, "labels": each} for each in torch.randint(64, (256, 8))]
-arguments = transformers.TrainingArguments("out", max_steps=99, save_steps=42, gradient_accumulation_steps=2, use_cpu=True)
-transformers.Trainer(model, arguments, train_dataset=rows).train()
+LIGHTNING = """
+import time, lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(64, 64)
+
+    def training_step(self, rows):
+        time.sleep(0.15)
+        return self.layer(rows).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=9)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(400, 64), 8))
 """
 
 
@@ -39,9 +52,18 @@ def test_a_trial_times_all_exchanges_and_ends_the_script_around_the_program(tmp_
     script = ["sh", "-c", '"$@"; touch went_on', "sh"]
     code, output, errors = finished([*PROFILE, *script, *ONE_HOST, "train.py", "out", "long", "loader", "two_passes", "scaler"])
     assert code == 0, errors
-    assert (saved(), Path("went_on").exists()) == (["out-first.pt"], False)
+    assert (saved(), Path("went_on").exists()) == ([], False)
     _, block, advice = output.split("-" * 100)
-    for words in ("under DDP, in 2 models", "with 2 exchanges", "16 bits", "2 bits", "the limit", "No loss was measured", " MB"):
+    for words in (
+        "under DDP, in 2 models",
+        "with 2 exchanges",
+        "16 bits",
+        "2 bits",
+        "the limit",
+        "spread",
+        "No loss was measured",
+        " MB",
+    ):
         assert words in block
     assert not {socket.gethostname(), getpass.getuser(), "train.py"} & set(block.split())
     assert str(tmp_path) not in block
@@ -54,13 +76,53 @@ def test_a_trial_times_all_exchanges_and_ends_the_script_around_the_program(tmp_
         (["true"], 2, "trained no model in torch's DDP or FSDP2"),
         (["sh", "-c", "(setsid sleep 300 &); exit 7"], 1, "failed with exit code 7"),
         (["strategy.name=co2", "true"], 2, "takes no settings"),
+        (["./srun", "python", "train.py"], 2, "put `disttrain profile` after srun"),
+        (["sh", "-c", f"{shlex.join(DISTTRAIN)} attach train.py; sleep 300"], 2, "profile it without `attach`"),
         ([], 2, "the command that trains is missing"),
     ],
 )
 def test_a_command_that_trains_nothing_is_told_so(command, code, message):
+    Path("srun").touch(0o755)
     ending = finished([*PROFILE, *command])
     assert ending[:2] == (code, "")
     assert message in ending[2]
+
+
+GROUP = "import time, torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
+
+
+@pytest.mark.parametrize("start", ['export PYTHONPATH=.; "$0"', '"$0" -I'])
+def test_a_training_without_the_trial_is_ended_before_its_first_step(start):
+    script = f'{start} -c "$1"'
+    code, _, errors = finished([*PROFILE, "sh", "-c", script, sys.executable, f"{GROUP}; print('step' * 2); time.sleep(300)"])
+    assert code == 2
+    assert "runs torch without the trial" in errors
+    assert "stepstep" not in errors
+
+
+def test_a_tool_that_loads_torch_without_the_trial_is_left_alone():
+    tool = "import torch; print('rows:', len(list(torch.utils.data.DataLoader(range(3), num_workers=1))))"
+    _, _, errors = finished([*PROFILE, "sh", "-c", 'PYTHONPATH=. "$0" -c "$1"', sys.executable, tool])
+    assert "rows: 3" in errors
+    assert "trained no model" in errors
+
+
+def test_a_process_that_a_daemon_has_started_with_the_trial_does_not_run(tmp_path):
+    environment = Instructions("profile", str(tmp_path)).environment()
+    done = subprocess.run([sys.executable, "-c", "print('ran')"], env=environment, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "put `disttrain profile` after the options of that launcher" in done.stderr
+
+
+ALONE = "import torch\noptimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])\nwhile True: optimizer.step()"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "message"), [([], "no gradients pass through"), (["-I"], "runs torch without the trial")])
+def test_a_training_in_one_process_is_not_run_to_its_end(options, message):
+    code, _, errors = finished([*PROFILE, sys.executable, *options, "-c", ALONE], timeout=400)
+    assert code == 2
+    assert message in errors
 
 
 def test_a_request_to_stop_kills_the_command():
@@ -73,20 +135,21 @@ def test_a_request_to_stop_kills_the_command():
 
 
 @pytest.mark.slow
-def test_a_save_on_one_host_ends_the_trial_on_both():
+def test_two_hosts_leave_their_folder_as_it_was():
+    Path("out-first.pt").write_text("older")
     for code, output, errors in on_two_hosts([*PROFILE, "--json"], "train.py", "out", "long", "save_at_30", "fp16_hook"):
         assert code == 0, errors
         findings = json.loads(output)
-        assert (list(findings["exchanges"]), findings["cut_short"]) == (["own", "none"], "the program was about to save")
+        assert (list(findings["exchanges"]), findings["cut_short"]) == (ALL, "")
         assert findings["setting"]["own_hook"] == "fp16_compress_hook"
-    assert saved() == ["out-first.pt"]
+    assert (saved(), Path("out-first.pt").read_text()) == (["out-first.pt"], "older")
 
 
 @pytest.mark.slow
-def test_a_program_that_saves_too_early_is_told_how_long_a_trial_is():
+def test_a_program_that_ends_too_early_is_told_how_long_a_trial_is():
     code, _, errors = finished([*PROFILE, *ONE_HOST, "train.py", "out"])
-    assert (code, saved()) == (2, ["out-first.pt"])
-    assert "about to save too early. A trial needs 28 steps" in errors
+    assert (code, saved()) == (2, [])
+    assert "ended too early. A trial needs 12 steps" in errors
 
 
 @pytest.mark.slow
@@ -95,8 +158,8 @@ def test_an_older_checkpoint_survives(way):
     Path("old").mkdir()
     Path("old/model").write_text("weights")
     code, _, errors = finished([*PROFILE, *ONE_HOST, "train.py", "out", "long", way])
-    assert (code, Path("old/model").read_text()) == (2, "weights")
-    assert "about to delete or replace an older file" in errors
+    assert (code, Path("old/model").read_text()) == (0, "weights"), errors
+    assert "older ones put back" in errors
 
 
 @pytest.mark.slow
@@ -114,12 +177,14 @@ def test_a_model_that_is_sharded_over_all_hosts_is_started_twice():
 
 
 @pytest.mark.slow
-def test_a_trainer_leaves_no_checkpoint():
-    Path("train.py").write_text(TRAINER)
-    code, output, errors = finished([*PROFILE, "--json", *ONE_HOST, "train.py"], environment={"HF_HUB_OFFLINE": "1"})
+def test_the_passes_inside_lightnings_optimizer_step_are_not_the_optimizers():
+    Path("train.py").write_text(LIGHTNING)
+    code, output, errors = finished([*PROFILE, "--json", "train.py"])
     assert code == 0, errors
-    assert list(json.loads(output)["exchanges"]) == ["own", "4 bits", "none"]
-    assert not list(Path("out").glob("checkpoint*"))
+    findings = json.loads(output)
+    assert (list(findings["exchanges"]), findings["sending_optimizers"]) == (ALL, [])
+    assert findings["optimizer_seconds"] < 0.1 < findings["step"]["computing"]
+    assert os.listdir() == ["train.py"]
 
 
 @pytest.mark.timed

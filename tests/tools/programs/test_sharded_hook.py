@@ -1,6 +1,6 @@
 """A strategy replaces the all-reduce of a hybrid mesh without an optimizer, in every way in which a loop may call FSDP."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 import torch
@@ -98,13 +98,28 @@ def on_one_mesh(world):
         hook_into_shards(model, EControlConfig(), ExitStack())
     switchable = SwitchableFSDP(model, lambda _: None)
     exact = gradients_of(world, model, "plain")
-    switchable.take("none")
-    if world.rank == 0:  # any message would wait for the other process
-        assert all(each.isfinite().all() for each in gradients_of(world, model, "plain").values())
-    switchable.take("own")
+    num_collectives = model.blocks[0].weight.device_mesh.get_group(0)._get_sequence_number_for_group
+    in_pauses = []
+
+    @contextmanager
+    def pause():
+        before = num_collectives()
+        yield
+        in_pauses.append(num_collectives() - before)
+
+    with ExitStack() as undo:
+        switchable.exchange_untimed(pause, undo)
+        torch.testing.assert_close(gradients_of(world, model, "plain"), exact, rtol=0, atol=0)
+        in_pauses.clear()
+        before = num_collectives()
+        model(torch.ones(2, 64)).sum().backward()
+        assert num_collectives() - before == sum(in_pauses) > 0
+    model.zero_grad()
+    in_pauses.clear()
     torch.testing.assert_close(gradients_of(world, model, "plain"), exact, rtol=0, atol=0)
+    assert not in_pauses
     return switchable.takes_strategies
 
 
-def test_one_mesh_takes_no_strategy_and_a_trial_can_switch_its_messages_off(workers):
+def test_one_mesh_takes_no_strategy_and_a_trial_pauses_its_clock_for_every_collective(workers):
     assert workers(2, on_one_mesh) == [False, False]

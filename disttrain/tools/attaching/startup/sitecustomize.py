@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec, module_from_spec
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import ModuleType
 from typing import Any
 
@@ -28,32 +28,17 @@ _ALWAYS = [
     ("torch.nn.parallel.distributed", "DistributedDataParallel.register_comm_hook", "register_comm_hook"),
     ("torch.distributed.fsdp._fully_shard._fully_shard", "fully_shard", "fully_shard"),
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel.__init__", "refuse_sharding"),
+    ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
     ("deepspeed.runtime.engine", "DeepSpeedEngine.__init__", "refuse_sharding"),
 ]
 WRAPPED = {
     "attach": [
         *_ALWAYS,
-        ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
         ("transformers.trainer", "Trainer.train", "train"),
         ("lightning.pytorch.trainer.trainer", "Trainer.fit", "train"),
         ("pytorch_lightning.trainer.trainer", "Trainer.fit", "train"),
     ],
-    "profile": [
-        *_ALWAYS,
-        ("torch.serialization", "save", "save_by_torch"),
-        ("safetensors.torch", "save_file", "save"),
-        # These make a folder, delete older files or save into memory before they come to the two above.
-        ("torch.distributed.checkpoint.state_dict_saver", "save", "save"),
-        ("torch.distributed.checkpoint.state_dict_saver", "async_save", "save"),
-        ("accelerate.accelerator", "Accelerator.save_state", "save"),
-        ("accelerate.accelerator", "Accelerator.save_model", "save"),
-        ("transformers.trainer", "Trainer.save_model", "save"),
-        ("transformers.modeling_utils", "PreTrainedModel.save_pretrained", "save"),
-        ("diffusers.models.modeling_utils", "ModelMixin.save_pretrained", "save"),
-        ("diffusers.pipelines.pipeline_utils", "DiffusionPipeline.save_pretrained", "save"),
-        ("lightning.fabric.utilities.cloud_io", "_atomic_save", "save"),
-        ("lightning_fabric.utilities.cloud_io", "_atomic_save", "save"),
-    ],
+    "profile": _ALWAYS,
 }
 """For each verb: a module, a function in it, and that function's wrapper in `in_program.py`."""
 _TRAINING = ("build_ddp", "fully_shard", "refuse_sharding", "train")
@@ -141,6 +126,17 @@ def _follow_the_instructions() -> None:
         _leave_a_mark()
         verb, _, instructions = entries[0][len(MARK) :].partition(".")
         sys.meta_path.insert(0, _WrappingFinder(verb, instructions))
+    verbs = [each[len(MARK) :].partition(".")[0] for each in entries]
+    if "profile" in verbs:
+        _greet_the_guard(verbs)
+
+
+def _greet_the_guard(verbs: "Sequence[str]") -> None:
+    """Loads a file of disttrain by its path, because this Python may lack the package."""
+    spec: Any = spec_from_file_location("_disttrain_arrival", f"{os.path.dirname(__file__)}/../../profiling/guard/arrival.py")
+    arrival = module_from_spec(spec)
+    spec.loader.exec_module(arrival)
+    arrival.arrive(verbs)
 
 
 def _run_the_hidden_sitecustomize() -> None:
