@@ -40,7 +40,7 @@ class _Intervals:
     ``on_forgetting`` gets the seconds and the kind of each interval that has ended before the latest wait.
     """
 
-    def __init__(self, on_forgetting: Callable[[float, int], None] = lambda seconds, kind: None) -> None:
+    def __init__(self, on_forgetting: Callable[[float, int], None] | None = None) -> None:
         self._on_forgetting = on_forgetting
         # An interval is [start, end, kind]. Its end is None while it lasts, and it is emptied when it can be forgotten.
         self._latest = deque[list[Any]](maxlen=REMEMBERED)
@@ -63,9 +63,10 @@ class _Intervals:
             begin, end = (_seconds_after(start, moment) for moment in interval[:KIND])
             if end > 0:
                 overlaps.append((begin, min(end, seconds)))
-            else:
+                continue
+            if self._on_forgetting is not None:
                 self._on_forgetting(end - begin, interval[KIND])
-                interval.clear()
+            interval.clear()
         while self._latest and not self._latest[0]:
             self._latest.popleft()
         return _length_of_union(overlaps)

@@ -295,7 +295,7 @@ def test_a_guard_on_another_host_counts_as_dead_once_its_heartbeat_has_stopped(j
     recovered()
     assert Path("out/last.pt").read_text() == "trial"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("disttrain.tools.profiling.guard.members.SILENT_SECONDS", -1)
+        patch.setattr("disttrain.tools.profiling.guard.members.HEARTBEAT_TIMEOUT_SECONDS", -1)
         recovered()
     assert state_of("out") == before
 

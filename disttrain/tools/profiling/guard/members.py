@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 HEARTBEAT_SECONDS = 1.0
-SILENT_SECONDS = 60.0
+HEARTBEAT_TIMEOUT_SECONDS = 60.0
 """A guard on another host counts as dead after so long without a heartbeat."""
 LOCK_POLL_SECONDS = 0.005
 RESERVE_BYTES = 2**20
@@ -117,7 +117,7 @@ class JournalMember:
         return not self._is_silent(heard)
 
     def _is_silent(self, heard: float) -> bool:
-        return self._file.stat().st_mtime - heard > SILENT_SECONDS
+        return self._file.stat().st_mtime - heard > HEARTBEAT_TIMEOUT_SECONDS
 
 
 def _host() -> str:
