@@ -4,7 +4,7 @@ A *band* is a group of a matrix's rows that share their column scales. ``count``
 the point among its integers that stands for zero. `compressor.py` explains the method, `geometry.py` the payload, and
 `in_torch.py` is the caller.
 
-The functions have no branch on a tensor's values, so the host never waits for a GPU, and ``torch.compile`` makes one graph each.
+The functions have no branch on a tensor's values, so the host never waits for a GPU.
 
 An entry decodes to *level* · row scale, and its level is (integer − centre) · column scale. These two factors have at most 4
 significant bits each, and a row's scale has 8. So a level is exact in bfloat16, and an entry in float32. Every host therefore

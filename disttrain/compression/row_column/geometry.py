@@ -23,6 +23,11 @@ LONG_VECTOR = 2**16
 """A vector of this many entries is no bias or norm, and is coded like a matrix."""
 ROW_OF_A_VECTOR = 256
 """The length of the rows in which such a vector is read."""
+TILE_HEIGHTS = (8, 16, 32, 64, 128)
+TILE_WIDTHS = (32, 64, 128, 256)
+"""The sides that a tile of `tiles/` can have. A tile is coded as one band."""
+TILES_HEADER_BYTES = 16
+"""With this header, a payload of tiles is a multiple of the 16 bytes that nccl copies at a time."""
 
 
 @cache
@@ -50,6 +55,8 @@ class Geometry(NamedTuple):
     bands: int
     height: int
     columns: int
+    header_bytes: int = HEADER_BYTES
+    """Only the header's first byte is read. Further ones keep the bands at aligned addresses."""
 
     @classmethod
     def of(cls, d: int, columns: int, bits: int) -> "Geometry":
@@ -58,6 +65,15 @@ class Geometry(NamedTuple):
         rows = max(1, ceil_div(d, columns))
         height = ceil_div(rows, max(1, rows // BAND_ROWS))
         return cls(bits, ceil_div(rows, height), height, columns)
+
+    @classmethod
+    def of_tiles(cls, count: int, height: int, width: int, bits: int) -> "Geometry":
+        return cls(bits, count, height, width, TILES_HEADER_BYTES)
+
+    @property
+    def has_tiles(self) -> bool:
+        """Whether the bands are tiles. A vector then fills all of them."""
+        return self.header_bytes == TILES_HEADER_BYTES
 
     @property
     def band_entries(self) -> int:
@@ -70,4 +86,4 @@ class Geometry(NamedTuple):
 
     @property
     def payload_bytes(self) -> int:
-        return HEADER_BYTES + self.bands * self.band_bytes
+        return self.header_bytes + self.bands * self.band_bytes

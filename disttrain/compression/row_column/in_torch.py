@@ -2,41 +2,20 @@
 
 A *band* is a group of a matrix's rows (`geometry.py`). A *piece* is the bands that are computed at a time, which limits the
 temporaries. An entry decodes to its *level* times its row's scale. In shapes, n counts the senders.
-
-On a GPU the functions are compiled if this process has compiled anything else, such as the model. So whoever avoids
-``torch.compile`` never waits for it, and needs none of its tools.
-
-A lane's thread never runs compiled code, because any call may compile. After compiling, Dynamo puts torch's random generators
-back to where they were before. So the loop, which trains meanwhile, would draw its dropout masks and samples a second time.
-Under nccl, gradients are coded in the thread of the loop or of its backward pass, so nothing is drawn meanwhile.
 """
 
-import sys
-import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
-from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from disttrain.compression.base import HEADER_BYTES, Recurrence, header
-from disttrain.compression.row_column import bands, compiling
-from disttrain.compression.row_column.compiling import Function
+from disttrain.compression.row_column import bands
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.vector_passes import piece_entries
-from disttrain.core.log import logger
-from disttrain.worlds.world import LaneThread
-
-_failed: set[Function] = set()
-"""The functions that could not be compiled. They are not tried again."""
-
-
-def should_compile(x: Tensor) -> bool:
-    dynamo: Any = sys.modules.get("torch._dynamo.utils")  # if nobody has imported it, nothing was compiled
-    return x.is_cuda and dynamo is not None and dynamo.counters["stats"]["unique_graphs"] > 0
 
 
 def dtype_of_temporaries(x: Tensor) -> torch.dtype:
@@ -44,39 +23,25 @@ def dtype_of_temporaries(x: Tensor) -> torch.dtype:
     return torch.float32 if x.device.type in ("cpu", "mps") else torch.bfloat16
 
 
-def _call(function: Function, geometry: Geometry, x: Tensor, *arguments: Any, **outs: Tensor) -> Any:
-    """Calls a function of `bands.py`, compiled if possible, and appends the dtype of its temporaries to the arguments.
-
-    A compiled function has its temporaries in registers, so it takes float32. It ignores the memory ``outs``, and returns new
-    tensors instead.
-    """
-    is_beside_the_loop = isinstance(threading.current_thread(), LaneThread)
-    if should_compile(x) and not is_beside_the_loop and compiling.is_worth_a_graph(geometry) and function not in _failed:
-        try:
-            return compiling.call(function, geometry, x, *arguments, torch.float32)
-        except torch._dynamo.exc.TorchDynamoException as error:
-            _failed.add(function)
-            logger.warning(f"gradients are coded without torch.compile, which takes longer: {str(error).splitlines()[0]}")
-    return function(x, *arguments, dtype_of_temporaries(x), **outs)
-
-
 def encode(g: Tensor, geometry: Geometry, rule: Recurrence, old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> Tensor:
     """Returns the payloads of vectors ``[..., d]`` under a ``rule``, and writes its ``new`` states."""
     payloads = []
     norms = []
+    dtype = dtype_of_temporaries(g)
     for piece in _pieces(g, geometry, piece_entries(g)):
         x = piece.in_bands(g)
-        old_states = [piece.in_bands(old[kind]) if kind in old else None for kind in ("error", "estimate")]
+        error, estimate = (piece.in_bands(old[kind]) if kind in old else None for kind in ("error", "estimate"))
         # New states are written in place where that is possible, and otherwise copied below.
         outs = {f"new_{kind}": piece.in_bands(state) for kind, state in new.items() if piece.is_a_view_of(state)}
-        payload, row_norms, *states = _call(bands.encode_with_feedback, geometry, x, *old_states, rule, geometry.bits, **outs)
+        payload, row_norms, *states = bands.encode_with_feedback(x, error, estimate, rule, geometry.bits, dtype, **outs)
         for kind, state in zip(("error", "estimate"), states, strict=True):
             if state is not None and state is not outs.get(f"new_{kind}"):
                 new[kind][..., piece.entries] = piece.as_vectors(state, new[kind])
         payloads.append(payload.view(*g.shape[:-1], piece.count * geometry.band_bytes))
         norms.append(row_norms.view(*g.shape[:-1], piece.count * geometry.height))
     largest = (norms[0] if len(norms) == 1 else torch.cat(norms, dim=-1)).amax(-1)  # NaN, if any norm is
-    return torch.cat([header(largest < torch.inf), *payloads], dim=-1)
+    headers = header(largest < torch.inf).expand(*g.shape[:-1], geometry.header_bytes)
+    return torch.cat([headers, *payloads], dim=-1)
 
 
 def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], geometry: Geometry) -> None:
@@ -161,8 +126,9 @@ def _pieces(x: Tensor, geometry: Geometry, entries: int) -> Iterator[_Piece]:
 def _decoded(payloads: Tensor, piece: _Piece) -> tuple[Tensor, Tensor]:
     """Returns a piece's levels ``[..., count, height, columns]``, and its rows' scales: NaN if the input was not finite."""
     geometry = piece.geometry
-    by_band = payloads[..., HEADER_BYTES:].unflatten(-1, (geometry.bands, geometry.band_bytes))[..., piece.bands, :]
-    factors = _call(bands.decode, geometry, by_band.flatten(0, -2), geometry.height, geometry.columns, geometry.bits)
+    by_band = payloads[..., geometry.header_bytes :].unflatten(-1, (geometry.bands, geometry.band_bytes))[..., piece.bands, :]
+    dtype = dtype_of_temporaries(payloads)
+    factors = bands.decode(by_band.flatten(0, -2), geometry.height, geometry.columns, geometry.bits, dtype)
     levels, rows = (each.unflatten(0, by_band.shape[:-1]) for each in factors)
     headers = payloads[..., :HEADER_BYTES, None, None]
     widened = rows.new_empty(rows.shape, dtype=torch.float32)
