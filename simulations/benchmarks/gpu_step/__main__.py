@@ -7,6 +7,8 @@
     python -m simulations.benchmarks.gpu_step reserved             reserved memory and communicators, beside torch's
     python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
     python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
+    python -m simulations.benchmarks.gpu_step models               quantized beside torch, for eight models in six clusters
+    python -m simulations.benchmarks.gpu_step models --models resnet50 bert-base --cells 2x1@10 pcie@28
     python -m simulations.benchmarks.gpu_step picture              draws quantized beside torch, for the README
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
     python -m simulations.benchmarks.gpu_step tiny --strategy co2 --sanitize
@@ -28,13 +30,15 @@ import yaml
 from simulations.benchmarks.gpu_step import picture, tables
 from simulations.benchmarks.gpu_step.cards import CARDS
 from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, Case
+from simulations.benchmarks.gpu_step.cells import CELLS, Step, measure_cells
 from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure, sanitize
 from simulations.benchmarks.gpu_step.results import Result
 from simulations.benchmarks.gpu_step.shapes import MODELS
+from simulations.shared.architectures import ARCHITECTURES
 from simulations.shared.places import RESULTS, ROOT
 from tests.history import HistoryError, extract
 
-TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie")
+TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie", "models")
 PICTURE = RESULTS / "gpu_step.png"
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
@@ -69,10 +73,16 @@ def new_parser() -> argparse.ArgumentParser:
     add("--links", type=int, nargs="*", default=LINKS, choices=LINKS, help="in Gbit/s")
     add("--card", choices=CARDS, help="the GPU, with its usual bus; default: H100, but for pcie the cards without NVLink")
     add("--pcie", type=float, metavar="GB/S", help="nccl's bus bandwidth inside a host; default: the card's")
+    add("--models", nargs="+", choices=MODELS, help="the rows of the table of models; default: the last eight")
+    add("--cells", nargs="+", choices=CELLS, help="its columns: hosts x GPUs @ Gbit/s, or 8 GPUs on PCIe @ GB/s; default: all")
+    add("--without-torch", action="store_true", help="leaves plain DDP and the bf16 hook out of that table")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
     add("--sanitize", action="store_true", help="looks for races between the streams of a single case")
-    add("--strategy", default="econtrol", help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}")
+    add(
+        "--strategy",
+        help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}; default: econtrol, but quantized for models",
+    )
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
     add("--optimizer-set", dest="optimizer_settings", default=[], help="the optimizer's settings", **settings)
@@ -99,6 +109,7 @@ def case_of(options: argparse.Namespace, model: str, sharded: bool, hosts: int) 
     given = {field.name: getattr(options, field.name, None) for field in fields(Case)}
     given |= {"settings": dict(options.settings), "optimizer_settings": dict(options.optimizer_settings)}
     given["card"] = options.card or Case.card
+    given["strategy"] = options.strategy or ("quantized" if options.what == "models" else Case.strategy)
     if sharded and options.what not in MODELS:  # these are for a table's whole models
         given |= {"bucket_cap_mb": None, "product_builds_ddp": False}
     return Case(**(given | {"model": model, "sharded": sharded, "hosts": hosts}))
@@ -108,9 +119,13 @@ def measured(case: Case, links: Iterable[int], checkout: Path) -> Result:
     name = f"{tables.name_of(case)}, {case.hosts} hosts, {case.strategy} {dict(case.settings) or ''}".strip()
     print(f"{name} …", file=sys.stderr)
     result = measure(case, links, checkout)
-    if not result.is_steady and case.period == 1:  # the round before the last has had nothing to land
-        print(f"{name}: the last two steps differ in their launches, and only the last is shown: try --steps", file=sys.stderr)
+    warn_unless_steady(name, result)
     return result
+
+
+def warn_unless_steady(name: str, result: Result) -> None:
+    if not result.is_steady and result.case.period == 1:  # the round before the last has had nothing to land
+        print(f"{name}: the last two steps differ in their launches, and only the last is shown: try --steps", file=sys.stderr)
 
 
 def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
@@ -140,10 +155,24 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
         yield tables.rounds_table([row for each in rows for row in each])
     if options.what == "pcie":
         yield tables.pcie_table(list(on_pcie(case_of(options, "llama-1b", False, 1), options.card, checkout)))
+    if options.what == "models":
+        yield tables.models_table([list(in_cells(options, model, checkout)) for model in options.models or ARCHITECTURES])
     if options.what == "picture":
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
         picture.draw([pictured(case, options.links, checkout) for case in cases]).savefig(PICTURE, dpi=110)
         yield f"wrote {PICTURE}"
+
+
+def in_cells(options: argparse.Namespace, model: str, checkout: Path) -> Iterator[dict[str, Step]]:
+    """Yields a model's steps under plain DDP, under the bf16 hook, and under the strategy."""
+    ours = case_of(options, model, False, Case.hosts)
+    baselines = [] if options.without_torch else [replace(torch_alone(ours), strategy=PLAIN_DDP), torch_alone(ours)]
+    for case in (*baselines, ours):
+        print(f"{model}, {case.strategy} …", file=sys.stderr)
+        steps = measure_cells(case, options.cells or CELLS, checkout)
+        for cell, step in steps.items():
+            warn_unless_steady(f"{model}, {case.strategy}, {cell}", step.result)
+        yield steps
 
 
 def pictured(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result]:
@@ -201,6 +230,10 @@ def main() -> None:
     options = parser.parse_args()
     if options.what not in MODELS and (options.sharded or options.explain or options.sanitize):
         parser.error("--sharded, --explain and --sanitize are for a single case: name its model, such as llama-1b")
+    if options.what != "models" and (options.models or options.cells or options.without_torch):
+        parser.error("--models, --cells and --without-torch are for the table of models: begin with the word models")
+    if options.what == "models" and (options.hosts or options.pcie or options.gpus != Case.gpus or options.links != LINKS):
+        parser.error("the table of models has its own clusters: give --cells in place of --hosts, --gpus, --links and --pcie")
     if options.what in ("picture", "reserved") and not options.links:
         parser.error(f"{options.what} needs at least one link: give --links a value, or leave it out")
     with tempfile.TemporaryDirectory() as scratch:

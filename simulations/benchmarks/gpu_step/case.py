@@ -6,6 +6,7 @@ from typing import Any
 
 from simulations.benchmarks.gpu_step.cards import CARDS, slowdown_of
 from simulations.benchmarks.gpu_step.shapes import MODELS, Shapes
+from simulations.shared.architectures import Architecture
 
 TORCH = "torch"
 """In place of a strategy: torch alone, in bf16. That is DDP with ``bf16_compress_hook``, or hybrid FSDP."""
@@ -69,6 +70,8 @@ class Case:
             raise ValueError(f"a steady step needs steps of at least {self._fewest_steps}, got {self.steps}")
         if self.pcie is not None and not self.pcie > 0:
             raise ValueError(f"pcie is a bandwidth in GB/s, and must be above 0, got {self.pcie}")
+        if self.sharded and isinstance(self.shapes, Architecture):
+            raise ValueError(f"{self.model} has no blocks to shard: leave it whole, or take a model like llama-1b")
         if self.strategy == PLAIN_DDP and self.sharded:
             raise ValueError(f"a sharded model is in no DDP: take {TORCH} in place of {PLAIN_DDP}")
         if self.is_torch_alone and (self.settings or self.product_builds_ddp):
@@ -81,7 +84,7 @@ class Case:
             raise ValueError("the product chooses the buckets of a DDP that it builds: remove bucket_cap_mb")
 
     @property
-    def shapes(self) -> Shapes:
+    def shapes(self) -> Shapes | Architecture:
         """The model's shapes, with the time of its step on this card."""
         shapes = self.model if isinstance(self.model, Shapes) else MODELS[self.model]
         return replace(shapes, step_seconds=shapes.step_seconds * slowdown_of(CARDS[self.card]))

@@ -5,7 +5,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,11 @@ def measure(case: Case, links: Iterable[int] = LINKS, checkout: Path | str = ROO
     if unknown := set(links) - set(LINKS):
         raise ValueError(f"there are no costs for a link of {unknown.pop()} Gbit/s: take some of {LINKS}")
     return _ask(checkout, "run", case, links)
+
+
+def measure_on_buses(case: Case, buses: Sequence[float], link: int, checkout: Path | str = ROOT) -> list[Result]:
+    """Returns what :func:`measure` would with each of the ``buses`` as the case's ``pcie``, from a single training."""
+    return _ask(checkout, "run_on_buses", case, buses, link)
 
 
 def sanitize(case: Case, change: Callable[[], object] | None = None, checkout: Path | str = ROOT) -> Check:

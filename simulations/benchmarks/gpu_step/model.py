@@ -1,4 +1,4 @@
-"""A stand-in for a language model. It has the real parameters, and its layers only occupy the GPU for their share of a step.
+"""A stand-in for a model. It has the real parameters, and its layers only occupy the GPU for their share of a step.
 
 Torch's autograd runs it, so gradients appear in the order of transformers' models, and a tied embedding's comes last.
 """
@@ -7,12 +7,14 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
 
 from simulations.benchmarks.gpu_step.costs import COSTS
 from simulations.benchmarks.gpu_step.machine.kernels import Cost, launch_kernel
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.tensors import with_data
 from simulations.benchmarks.gpu_step.shapes import Shapes
+from simulations.shared.architectures import Architecture, Layers, Weight
 
 FORWARD_LAUNCHES, BACKWARD_LAUNCHES = 5, 10
 """For each layer, with the activations around it. An assumption."""
@@ -42,6 +44,20 @@ class _Computes(torch.autograd.Function):
         written = [] if of_the_weight is None else [of_the_weight]
         _compute("backward", context.layer.backward_seconds, BACKWARD_LAUNCHES, [gradient, context.weight], written)
         return gradient, of_the_weight, None
+
+
+class _IsFree(torch.autograd.Function):
+    """Gives a weight its gradient without a launch."""
+
+    @staticmethod
+    def forward(context: Any, x: Tensor, weight: Tensor) -> Tensor:
+        context.shape = weight.shape
+        with _disable_current_modes():
+            return x.view_as(x)
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor]:
+        return gradient, with_data(gradient.new_empty(context.shape))
 
 
 class _Timed:
@@ -79,7 +95,19 @@ class Norm(_Timed, nn.Module):
         self.begin((width,), used_share=0.0)
 
 
-Layer = Linear | Embedding | Norm
+class Listed(_Timed, nn.Module):
+    """A parameter of an ``Architecture``. The launches of a matrix include those of its bias and its norm."""
+
+    def __init__(self, weight: Weight) -> None:
+        nn.Module.__init__(self)
+        self.begin(weight.shape, used_share=0.0)
+        self.products = weight.products
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x) if len(self.shape) > 1 else _IsFree.apply(x, self.weight)
+
+
+Layer = Linear | Embedding | Norm | Listed
 
 
 class Chain(nn.Module):
@@ -125,8 +153,19 @@ def _block(shapes: Shapes) -> nn.Module:
     return Chain({"self_attn": self_attn, "mlp": mlp} | norms, calls)
 
 
-def build(shapes: Shapes, micro_batches: int, num_shards: int) -> nn.Module:
-    """Returns the model, whose blocks are the children of ``layers``. It takes a number, and returns the loss."""
+def build(shapes: Shapes | Architecture, micro_batches: int, num_shards: int) -> nn.Module:
+    """Returns the model. It takes a number, and returns the loss."""
+    model = _decoder(shapes) if isinstance(shapes, Shapes) else _listed(shapes.layers)
+    _share_the_time(model, shapes.step_seconds, micro_batches, num_shards)
+    return model
+
+
+def _listed(layers: Layers) -> nn.Module:
+    return Chain({str(number): Listed(weight) for number, weight in enumerate(layers.weights)}, list(map(str, layers.calls)))
+
+
+def _decoder(shapes: Shapes) -> nn.Module:
+    """Returns a model whose blocks are the children of ``layers``."""
     embedding, head = Embedding(shapes.vocabulary, shapes.width), Linear(shapes.width, shapes.vocabulary)
     if shapes.is_tied:
         head.weight = embedding.weight
@@ -134,7 +173,6 @@ def build(shapes: Shapes, micro_batches: int, num_shards: int) -> nn.Module:
     model = Chain({"embed_tokens": embedding, "layers": blocks, "norm": Norm(shapes.width), "lm_head": head})
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(not shapes.lora_rank or "lora_" in name)
-    _share_the_time(model, shapes.step_seconds, micro_batches, num_shards)
     return model
 
 

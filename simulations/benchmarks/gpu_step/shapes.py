@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, replace
 
+from simulations.shared.architectures import ARCHITECTURES, Architecture
+
 
 @dataclass(frozen=True)
 class Shapes:
@@ -20,10 +22,11 @@ class Shapes:
 
 
 LLAMA_8B = Shapes(2.0, vocabulary=128256, width=4096, blocks=32, key_width=1024, inner_width=14336)
-MODELS = {
+MODELS: dict[str, Shapes | Architecture] = {
     "llama-1b": Shapes(0.35, vocabulary=128256, width=2048, blocks=16, key_width=512, inner_width=8192, is_tied=True),
     "llama-8b": LLAMA_8B,
     "moe": Shapes(1.0, vocabulary=50304, width=2048, blocks=16, key_width=2048, inner_width=1024, experts=64, active_experts=8),
     "lora": replace(LLAMA_8B, lora_rank=16),
     "tiny": Shapes(0.2, vocabulary=2048, width=512, blocks=2, key_width=512, inner_width=1024),
+    **ARCHITECTURES,
 }

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from simulations.benchmarks.gpu_step.case import Case
+from simulations.benchmarks.gpu_step.cells import CELLS, Step
 from simulations.benchmarks.gpu_step.results import Check, Counts, Result, Times, Work
 from simulations.benchmarks.gpu_step.trace import OWN_GPU
 from simulations.shared.tables import markdown
@@ -90,6 +91,25 @@ def pcie_table(rows: Sequence[Sequence[Result]]) -> str:
         seconds = [f"{times.step_seconds:.2f}" for result in results for times in result.times.values()]
         lines.append([_strategy(results[0].case), *(f"{number:,.0f}" for number in numbers), *seconds])
     return markdown(heads, lines)
+
+
+def models_table(rows: Sequence[Sequence[Mapping[str, Step]]]) -> str:
+    """Each row has a model's steps by cell, under each of the strategies. Launches and bits are those of the last strategy."""
+    names = list(rows[0][0])
+    clusters = {CELLS[name].cluster: name for name in names}
+    heads = ["model, ms of computing", *(CELLS[name].title for name in names)]
+    heads += [f"launches on {' / '.join(clusters)}", "bits for each parameter"]
+    lines = []
+    for row in rows:
+        ours = [row[-1][name] for name in clusters.values()]
+        case = ours[0].result.case
+        line = [f"{case.model}, {1e3 * case.shapes.step_seconds:.0f}"]
+        line += [" / ".join(f"{1e3 * steps[name].seconds:.1f}" for steps in row) for name in names]
+        line.append(" / ".join(f"{step.launches:,}" for step in ours))
+        line.append(" / ".join(f"{step.bits:.2f}" for step in ours))
+        lines.append(line)
+    strategies = " / ".join(_strategy(steps[names[0]].result.case) for steps in rows[0])
+    return f"The modelled ms of a step under {strategies}:\n\n{markdown(heads, lines)}"
 
 
 def _strategy(case: Case) -> str:

@@ -2,8 +2,9 @@
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from importlib.util import find_spec
 from logging.handlers import BufferingHandler
 from typing import Any
@@ -24,7 +25,7 @@ from simulations.benchmarks.gpu_step.cards import CARDS, scale_the_costs
 from simulations.benchmarks.gpu_step.case import TORCH, Case
 from simulations.benchmarks.gpu_step.machine import install
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
-from simulations.benchmarks.gpu_step.machine.routes import Cluster
+from simulations.benchmarks.gpu_step.machine.routes import Cluster, inside
 from simulations.benchmarks.gpu_step.machine.threads import await_idle_threads
 from simulations.benchmarks.gpu_step.results import END_OF_A_STEP, Check, Result, result_of
 from simulations.benchmarks.gpu_step.sanitizer import races_in
@@ -36,13 +37,31 @@ _HOOKS = ExitStack()
 
 
 def run(case: Case, links: Iterable[int]) -> Result:
+    return _traced(case, links)[1]
+
+
+def run_on_buses(case: Case, buses: Sequence[float], link: int) -> list[Result]:
+    """Trains once. The product has no clock here, so only the times of its messages depend on the bus."""
+    trace, first = _traced(replace(case, pcie=buses[0]), [link])
+    results = [first]
+    for bus in buses[1:]:
+        for entry in trace.entries:
+            if entry.resource == "bus":
+                entry.seconds = inside("nccl", entry.num_bytes, hops=1, pcie=bus).seconds
+        results.append(
+            result_of(replace(case, pcie=bus), trace, [link], first.launch_order, first.notes, first.memory.parameters)
+        )
+    return results
+
+
+def _traced(case: Case, links: Iterable[int]) -> tuple[Trace, Result]:
     log = BufferingHandler(capacity=10**6)
     logging.getLogger("disttrain").handlers[:] = [log]
     logging.getLogger("disttrain").setLevel(logging.INFO)
     trace, parameters = train(case)
     launch_order = os.environ.get(LAUNCH_ORDER) == "1" if case.launch_order is None else case.launch_order
     notes = [record.getMessage() for record in log.buffer]
-    return result_of(case, trace, links, launch_order, notes, parameters)
+    return trace, result_of(case, trace, links, launch_order, notes, parameters)
 
 
 def check(case: Case, change: Callable[[], object] | None) -> Check:
