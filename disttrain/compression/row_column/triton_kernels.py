@@ -17,6 +17,7 @@ from disttrain.compression.row_column import bands, geometry, scattered
 BLOCK_ROWS = tl.constexpr(min(geometry.TILE_HEIGHTS))
 HEADER_BYTES = tl.constexpr(geometry.TILES_HEADER_BYTES)
 ROW_BITS = tl.constexpr(scattered.ROW_BITS)
+ROW_MASK = tl.constexpr(2**scattered.ROW_BITS - 1)
 NO_ROW = tl.constexpr(scattered.NO_ROW)
 LEAST_NORM = tl.constexpr(bands.LEAST_NORM)
 COLUMN_SHIFT = tl.constexpr(bands.COLUMN_SHIFT)
@@ -150,8 +151,8 @@ def copy(
     TARGET_DTYPE: tl.constexpr,
 ):
     """Copies one block."""
-    rows = tl.program_id(0).to(tl.int64) * BLOCK_ROWS + tl.arange(0, BLOCK_ROWS)[:, None]
-    columns = tl.arange(0, WIDTH)[None, :]
+    rows = tl.program_id(0).to(tl.int64) * BLOCK_ROWS + tl.arange(0, BLOCK_ROWS)[None, :, None]
+    columns = _columns(8, WIDTH)
     x = _load(_row_starts(source, 0, source_table, 0, 0, rows, WIDTH, SOURCE_DTYPE), columns, SOURCE_DTYPE)
     _store(_row_starts(target, 0, target_table, 0, 0, rows, WIDTH, TARGET_DTYPE), columns, x, TARGET_DTYPE)
 
@@ -286,10 +287,11 @@ def _columns(EIGHTHS: tl.constexpr, WIDTH: tl.constexpr):
 def _row_starts(address, stride, table, vector, num_rows, rows, WIDTH: tl.constexpr, DTYPE: tl.constexpr):
     """Returns the addresses of some ``rows`` of a vector that has ``num_rows``. A row of padding has the address 0."""
     row_bytes: tl.constexpr = WIDTH * (4 if DTYPE == "float32" else 2)
-    entries = tl.load(_pointer(table, tl.int32) + vector * num_rows + rows, mask=table != 0, other=NO_ROW)
+    has_table = tl.broadcast_to(table, rows.shape) != 0
+    entries = tl.load(_pointer(table, tl.int32) + vector * num_rows + rows, mask=has_table, other=NO_ROW)
     tensors = tl.load(_pointer(address, tl.int64) + (entries >> ROW_BITS), mask=entries != NO_ROW, other=0)
-    in_table = tl.where(entries != NO_ROW, tensors + (entries & ((1 << ROW_BITS) - 1)).to(tl.int64) * row_bytes, 0)
-    return tl.where(table != 0, in_table, address + vector * stride + rows * row_bytes)
+    in_table = tl.where(entries != NO_ROW, tensors + (entries & ROW_MASK).to(tl.int64) * row_bytes, 0)
+    return tl.where(has_table, in_table, address + vector * stride + rows * row_bytes)
 
 
 @triton.jit
