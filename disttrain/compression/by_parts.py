@@ -11,14 +11,14 @@ A message's third stage waits until the next message has begun its second. So th
 and a GPU codes one message while another is on the link.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from torch import Tensor
 
-from disttrain.compression.stacks import Stack, Stacking
+from disttrain.compression.stacks import MessagePlan, Stack
 from disttrain.core.parameters import Unit
-from disttrain.core.tensors import copy_each_
 from disttrain.worlds.part_owners import PartOwners
 from disttrain.worlds.world import InFlight
 
@@ -36,17 +36,14 @@ class _SentMessage(NamedTuple):
     flights: dict[int, InFlight]  # the job of each place
 
 
-class ByParts:
+class MessagePipeline(ABC):
     """Exchanges the gradients of one step after another. All processes must make the same calls, from one job at a time.
 
-    ``owners`` has the lanes inside this host and to the others. A message's ``number`` is its index in ``stacking.messages``.
+    A subclass has the stages. A message's ``number`` is its index in ``stacking.messages``.
     """
 
-    def __init__(self, owners: PartOwners, stacking: Stacking, across: Across) -> None:
-        self._owners = owners
+    def __init__(self, stacking: MessagePlan) -> None:
         self._stacking = stacking
-        self._across = across
-        self._parts = {unit.name: unit for unit in stacking.part_layout.units}
         self._units = [{segment.unit for stack in message for segment in stack.segments} for message in stacking.messages]
         self._messages_of: dict[str, list[int]] = {}  # by a parameter's name; a large one is in several messages
         for number, units in enumerate(self._units):
@@ -110,10 +107,7 @@ class ByParts:
     def _send(self, number: int, gradients: Gradients, is_complete: bool = True) -> None:
         """Runs a message's first stage, starts its second, and only then finishes the message before it."""
         message = self._stacking.messages[number]
-        means = self._owners.scatter_mean([self._stacking.parts(stack).cut(stack.read(gradients)) for stack in message])
-        units = [self._parts[stack.name] for stack in message]
-        lanes = self._owners.across
-        flights = {place: lanes[place].start_beside(self._across, place, units, means[place], is_complete) for place in lanes}
+        flights = self._start(message, gradients, is_complete)
         self._finish_message()
         self._in_flight = _SentMessage(message, gradients, flights)
 
@@ -123,10 +117,32 @@ class ByParts:
             return
         message, gradients, flights = self._in_flight
         self._in_flight = None
-        gathered = self._owners.gather({place: flight.take() for place, flight in flights.items()})
-        targets: list[Tensor] = []
-        means: list[Tensor] = []
-        for stack, parts in zip(message, gathered, strict=True):
-            targets += [segment.of(gradients) for segment in stack.segments]
-            means += stack.split(self._stacking.parts(stack).join(parts).expand(len(targets[0]), -1))
-        copy_each_(targets, means)
+        self._write(message, gradients, {place: flight.take() for place, flight in flights.items()})
+
+    @abstractmethod
+    def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
+        """Runs the first stage, and starts each place's job for the second."""
+
+    @abstractmethod
+    def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
+        """Runs the third stage, with the ``results`` of those jobs."""
+
+
+class ByParts(MessagePipeline):
+    """Lets the function ``across`` average each process's parts. ``owners`` has the lanes inside this host and to the others."""
+
+    def __init__(self, owners: PartOwners, stacking: MessagePlan, across: Across) -> None:
+        super().__init__(stacking)
+        self._owners = owners
+        self._across = across
+        self._parts = {unit.name: unit for unit in stacking.part_layout.units}
+
+    def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
+        means = self._owners.scatter_mean([self._stacking.parts(stack).cut(stack.read(gradients)) for stack in message])
+        units = [self._parts[stack.name] for stack in message]
+        lanes = self._owners.across
+        return {place: lanes[place].start_beside(self._across, place, units, means[place], is_complete) for place in lanes}
+
+    def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
+        for stack, parts in zip(message, self._owners.gather(results), strict=True):
+            stack.write(gradients, self._stacking.parts(stack).join(parts))

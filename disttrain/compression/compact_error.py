@@ -5,14 +5,16 @@ stand for an error of zero. `feedback_step.py` and `reducers.py` decode it befor
 """
 
 from collections.abc import Sequence
+from functools import cache
 from typing import ClassVar, Literal
 
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.base import HEADER_BYTES
+from disttrain.compression.base import HEADER_BYTES, Compressor
 from disttrain.compression.error_feedback import Feedback, State, feedbacks
 from disttrain.compression.row_column.compressor import RowColumn
+from disttrain.compression.tiles.compressor import RowColumnInTiles
 
 COMPACT_ERROR = "compact_error"
 COMPACT_SERVER_ERROR = "compact_server_error"
@@ -39,15 +41,21 @@ class CompactEF14(Feedback):
         new[COMPACT_ERROR].zero_()
 
 
-def error_bytes(shape: Sequence[int]) -> int:
-    return CODE.bytes_for(shape)
+@cache
+def code_of_errors(compressor: type[Compressor]) -> Compressor:
+    """Returns the compressor of stored errors, which are in tiles if the gradients are."""
+    return RowColumnInTiles(bits=CODE.bits) if compressor is RowColumnInTiles else CODE
 
 
-def add_error_(x: Tensor, stored: Tensor, shape: Sequence[int], decay: float = 1.0) -> None:
+def error_bytes(shape: Sequence[int], compressor: Compressor = CODE) -> int:
+    return code_of_errors(type(compressor)).bytes_for(shape)
+
+
+def add_error_(x: Tensor, stored: Tensor, shape: Sequence[int], decay: float = 1.0, compressor: Compressor = CODE) -> None:
     """Adds ``decay`` times the ``stored`` errors ``[..., bytes]`` to the vectors ``x [..., d]`` of a parameter."""
     stored[..., :HEADER_BYTES].fill_(1)  # a state begins as zeros, and a header of 0 would decode to NaN
-    CODE.for_shape(shape).add_decoded_(x, stored, decay)
+    code_of_errors(type(compressor)).for_shape(shape).add_decoded_(x, stored, decay)
 
 
-def store_error_(stored: Tensor, error: Tensor, shape: Sequence[int]) -> None:
-    stored.copy_(CODE.for_shape(shape).encode(error))
+def store_error_(stored: Tensor, error: Tensor, shape: Sequence[int], compressor: Compressor = CODE) -> None:
+    stored.copy_(code_of_errors(type(compressor)).for_shape(shape).encode(error))

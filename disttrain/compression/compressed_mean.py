@@ -143,7 +143,7 @@ class CompressedMean:
             self._begin_elastic(exchange, like, may_drop)
         else:
             self._begin_fixed(exchange, like, may_drop, relays_parts)
-        self._is_stateless = type(self.feedback) is NoFeedback and not self.memory.now and self._guard is None
+        self.is_stateless = type(self.feedback) is NoFeedback and not self.memory.now and self._guard is None
         self._step = FeedbackStep(self.feedback, self.compressor, self.exchange, self.memory, world, self.dtype)
         self.server_errors = ServerErrors(self.feedback, self.compressor, self.memory, layout, world, self.dtype)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # the number of committed exchanges
@@ -201,7 +201,7 @@ class CompressedMean:
         return NewStates.TEMPORARY if is_built_in(self.feedback) else NewStates.SECOND_COPY
 
     def _sizes(self, unit: Unit) -> dict[str, int]:
-        entries = error_bytes(unit.shape) if isinstance(self.feedback, CompactEF14) else unit.numel
+        entries = error_bytes(unit.shape, self.compressor) if isinstance(self.feedback, CompactEF14) else unit.numel
         own = dict.fromkeys(self.feedback.local + self.feedback.shared, entries)
         return own | dict(self.exchange.sizes(unit, self.world.size))
 
@@ -287,7 +287,7 @@ class CompressedMean:
             if idle_rows:
                 received = without_idle(received, x, idle_rows)
             is_kept = self._is_kept(received) if is_final else _none_kept(x.device)
-            if self._is_stateless:
+            if self.is_stateless:
                 mean = received.decode_mean(proposal.into)
             else:
                 mean = self._step.accept(group, proposal, received, is_kept, used)
@@ -324,14 +324,14 @@ class CompressedMean:
         Piggybacked work gives a worker's weight only after the exchange. If that is 0, ``without_idle`` reads ``g`` again. So
         ``g`` is never overwritten unless ``is_weight_known``.
         """
-        old = {} if self._is_stateless else self.memory.old(units)
+        old = {} if self.is_stateless else self.memory.old(units)
         is_spare = (overwrites or len(units) > 1) and is_weight_known  # several parameters are stacked, and so copied
         may_overwrite = is_spare and g.dtype == self.dtype and self.memory.where is NewStates.TEMPORARY
         keys = self._keys(units, g.device)
         mean_fits_in_g = into is None and may_overwrite and g.shape[1] == 1
         mean_memory = g if mean_fits_in_g else _place_in(into, units)
         plain = Proposal(units[0], g, old, new={}, keys=keys, into=mean_memory, is_usual=self._are_usual(units, g))
-        if self._is_stateless:
+        if self.is_stateless:
             return plain
         return self._step.propose(units, plain, may_overwrite, is_weight_known, self.holds_errors)
 
@@ -402,7 +402,7 @@ class CompressedMean:
     def advance(self, left_out: bool | Sequence[int] = False) -> None:
         """Ends a finite step. ``left_out`` has the rows whose payloads have not counted (True: all); their local states stay."""
         self.exchanges += 1
-        if self._is_stateless:
+        if self.is_stateless:
             return
         if left_out is True:
             self.memory.keep_kinds(self.local_kinds)

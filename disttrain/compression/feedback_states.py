@@ -103,6 +103,11 @@ class FeedbackStates:
     def _views(self, unit: Unit, states: States) -> States:
         return {kind: states[kind][:, place] for kind, place in self._places[unit.name].items()}
 
+    def offload(self) -> None:
+        """Moves the states to the CPU. No exchange may follow."""
+        self.now = {kind: states.cpu() for kind, states in self.now.items()}
+        self._next = self.now
+
     def advance(self) -> None:
         """Makes the second copy the present one. Without a second copy, both are the same."""
         self.now, self._next = self._next, self.now

@@ -61,7 +61,7 @@ class FeedbackStep:
         new = self.memory.new(units, old)
         if isinstance(self.feedback, CompactEF14):
             x = g if may_overwrite else g.to(self.dtype, copy=True)
-            add_error_(x, old[COMPACT_ERROR], unit.shape, self.feedback.decay)
+            add_error_(x, old[COMPACT_ERROR], unit.shape, self.feedback.decay, self.compressor)
             return replace(plain, x=x, new=new)
         hold_back = partial(without_resting, g, unit.shape) if holds_errors else None
         return replace(plain, x=self.feedback.propose(g, old, new), new=new, hold_back=hold_back)
@@ -107,7 +107,7 @@ class FeedbackStep:
         rule = self.feedback
         if isinstance(rule, CompactEF14):  # first, because the mean may overwrite the proposal
             received.add_own_(proposal.x, scale=-1.0)
-            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.unit.shape)
+            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.unit.shape, self.compressor)
         mean = received.decode_mean(proposal.into)
         # These rules' commit() only returns the mean, unless a user's subclass overrides it.
         if isinstance(rule, NoFeedback | CompactEF14) and is_built_in(rule):

@@ -1,6 +1,7 @@
 """A compressed mean in which a group of processes, usually those of a host, sends its gradient only once.
 
-`stacks.py` joins the gradients to large matrices (*stacks*), and cuts each into a *part* for every process of the group. A
+A plan joins the gradients to large *stacks*, and cuts each into a *part* for every process of the group. Under ``row_column``,
+the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. A
 process's *place* is its rank in the group. It averages its part with the same place of the other groups, by a
 :class:`CompressedMean` of its own: see `by_parts.py`. So the states of error feedback are divided among the processes.
 
@@ -10,18 +11,25 @@ What that leaves out is its *server error*. The bytes that a group sends then gr
 """
 
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import is_built_in
-from disttrain.compression.by_parts import ByParts
+from disttrain.compression.by_parts import ByParts, MessagePipeline
+from disttrain.compression.compact_error import CODE, CompactEF14
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.feedback_states import States, is_expendable
 from disttrain.compression.reducers import SERVER_ERROR, Exchange, TwoPhase
+from disttrain.compression.row_column import on_gpu
 from disttrain.compression.row_column.compressor import RowColumn
-from disttrain.compression.stacks import FLAT, Stacking
+from disttrain.compression.stacks import FLAT, MessagePlan, Stacking
+from disttrain.compression.tiles.compressor import RowColumnInTiles
+from disttrain.compression.tiles.in_place import MeanInPlace
+from disttrain.compression.tiles.plan import Tiling
+from disttrain.compression.tiles.stack import TileStack
 from disttrain.core.parameters import Layout, Unit
 from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.part_owners import PartOwners
@@ -37,6 +45,37 @@ class StepOptions(NamedTuple):
     """Whether a parameter may have no gradient on any worker: see `unused.py`."""
     scale: Tensor | float | None = None
     """A GradScaler's factor, if there is one. It is divided out during the exchange, so that it enters no state."""
+
+
+class Packing(Enum):
+    """How parameters are joined before they are compressed."""
+
+    APART = auto()
+    BY_WIDTH = auto()
+    TILES = auto()
+
+
+def packing_for(config: CompressedMeanConfig) -> Packing:
+    """Returns the packing of a new run's gradients. A user's subclass of ``row_column`` would not know tiles."""
+    is_row_column = type(config.compressor) is RowColumn and config.mean_compressor == config.compressor
+    return Packing.TILES if is_row_column else Packing.BY_WIDTH
+
+
+def plan_for(
+    config: CompressedMeanConfig, layout: Layout, whole: Layout, num_parts: int, num_servers: int, packing: Packing
+) -> MessagePlan:
+    if packing is Packing.TILES:
+        return Tiling(layout, whole, num_parts, num_servers, _compressor_of_tiles(config).bits)
+    return stacking_for(config, layout, whole, num_parts, num_servers, joins=packing is Packing.BY_WIDTH)
+
+
+def _compressor_of_tiles(config: CompressedMeanConfig) -> RowColumnInTiles:
+    """Under another compressor, tiles only hold a checkpoint's states, whose layout is the same for all bits."""
+    return RowColumnInTiles(bits=config.compressor.bits if isinstance(config.compressor, RowColumn) else 4)
+
+
+def _for_the_stacks(config: CompressedMeanConfig, plan: MessagePlan) -> CompressedMeanConfig:
+    return config.model_copy(update={"compressor": _compressor_of_tiles(config)}) if isinstance(plan, Tiling) else config
 
 
 def stacking_for(
@@ -65,14 +104,32 @@ def exchange_between(config: CompressedMeanConfig, whole: Layout, group_size: in
     return CompressedMean(config).exchange_for(parts, num_groups, config.reducer)
 
 
+def _planned(
+    config: CompressedMeanConfig,
+    layout: Layout,
+    whole: Layout,
+    group_size: int,
+    num_parts: int,
+    num_groups: int,
+    packing: Packing,
+) -> tuple[MessagePlan, Exchange]:
+    """Returns a process's messages, and their exchange. The number of phases does not depend on the ``packing``."""
+    exchange = exchange_between(config, whole, group_size, num_groups)
+    has_two_phases = isinstance(exchange, TwoPhase)
+    plan = plan_for(config, layout, whole, num_parts, num_groups if has_two_phases else 1, packing)
+    if packing is Packing.TILES:
+        exchange = CompressedMean(_for_the_stacks(config, plan)).exchange_for(
+            (), num_groups, "two_phase" if has_two_phases else "gather"
+        )
+    return plan, exchange
+
+
 def group_wire_bytes(config: CompressedMeanConfig, layout: Layout, group_size: int, num_groups: int) -> int:
     """Returns the bytes that a group of workers with whole models sends to the others in a step."""
-    exchange = exchange_between(config, layout, group_size, num_groups)
-    if group_size == 1:
-        return exchange.wire_bytes(layout.units, num_groups)
-    num_servers = num_groups if isinstance(exchange, TwoPhase) else 1
-    stacking = stacking_for(config, layout, layout, group_size, num_servers)
-    return group_size * exchange.wire_bytes(stacking.part_layout.units, num_groups)
+    packing = packing_for(config)
+    plan, exchange = _planned(config, layout, layout, group_size, group_size, num_groups, packing)
+    sent = layout if group_size == 1 and packing is not Packing.TILES else plan.part_layout
+    return group_size * exchange.wire_bytes(sent.units, num_groups)
 
 
 class GroupedMean:
@@ -89,26 +146,50 @@ class GroupedMean:
     options = StepOptions()
 
     def __init__(
-        self, config: CompressedMeanConfig, owners: PartOwners, layout: Layout, whole: Layout, x: Tensor, seed: int, joins: bool
+        self,
+        config: CompressedMeanConfig,
+        owners: PartOwners,
+        layout: Layout,
+        whole: Layout,
+        x: Tensor,
+        seed: int,
+        packing: Packing,
     ) -> None:
         self._owners = owners
         self._layout = layout
         self._device = x.device
-        exchange = exchange_between(config, whole, owners.size, owners.number)
-        num_servers = owners.number if isinstance(exchange, TwoPhase) else 1
-        self.stacking = stacking_for(config, layout, whole, owners.num_parts, num_servers, joins)
-        self._means = {place: CompressedMean(config) for place in owners.across}
-        for place, mean in self._means.items():
+        self.stacking, exchange = _planned(config, layout, whole, owners.size, owners.num_parts, owners.number, packing)
+        config = _for_the_stacks(config, self.stacking)
+        self.means = {place: CompressedMean(config) for place in owners.across}
+        for place, mean in self.means.items():
             sizes = {stack.name: stack.sizes_in_a_part(self.stacking.parts(stack), place) for stack in self.stacking.stacks}
             mean.begin(self.stacking.part_layout, owners.across[place], x.dtype, x.device, seed, exchange=exchange, joined=sizes)
-        self._first = next(iter(self._means.values()))  # answers what is equal at all places
+        self._first = next(iter(self.means.values()))  # answers what is equal at all places
         # For each place and message, whether its latest exchange was finite. A message goes by the name of its first stack.
-        self._finite: dict[int, dict[str, Tensor]] = {place: {} for place in self._means}
-        self.by_parts = ByParts(owners, self.stacking, self._across)
+        self._finite: dict[int, dict[str, Tensor]] = {place: {} for place in self.means}
+        self._by_parts = ByParts(owners, self.stacking, self._across)
+        self._in_place: MeanInPlace | None = None
+        if packing is Packing.TILES:
+            self._prepare_kernels(x)
+            if owners.num_parts == 1 and self._first.is_stateless:
+                has_two_phases = isinstance(exchange, TwoPhase)
+                self._in_place = MeanInPlace(owners.across[0], self.stacking, config.compressor, has_two_phases, self._finite[0])
+
+    def _prepare_kernels(self, x: Tensor) -> None:
+        rule = self._first.feedback
+        geometries = [stack.geometry for stack in self.stacking.stacks if isinstance(stack, TileStack)]
+        if isinstance(rule, CompactEF14):
+            geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
+        on_gpu.prepare(x.device, geometries, x.dtype, rule.local if rule.recurrence is not None else ())
+
+    @property
+    def by_parts(self) -> MessagePipeline:
+        """The pipeline for this step's gradients."""
+        return self._in_place if self._in_place is not None and self.options.is_compressed else self._by_parts
 
     def _across(self, place: int, units: Sequence[Unit], own: Sequence[Tensor], is_complete: bool) -> Sequence[Tensor]:
         """Averages one place's parts over the groups. It runs as a job of the lane between them."""
-        mean = self._means[place]
+        mean = self.means[place]
         lane = self._owners.across[place]
         is_compressed, may_be_unused, scale = self.options
         widened = [part.to(mean.dtype) for part in own]
@@ -132,7 +213,7 @@ class GroupedMean:
 
     def commit(self, header: Header, attendance: Attendance) -> None:
         """Ends a finite step. The arguments are not needed, because groups are fixed, and nobody is left out."""
-        for mean in self._means.values():
+        for mean in self.means.values():
             mean.advance()
 
     @property
@@ -158,12 +239,12 @@ class GroupedMean:
     @property
     def local(self) -> States:
         """All other states, even EF21's mean estimate. A name such as "error.0" ends with the place's index in this process."""
-        means = enumerate(self._means.values())
+        means = enumerate(self.means.values())
         return {f"{kind}.{index}": state for index, mean in means for kind, state in mean.states.items()}
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Resumes with another number of groups, but the same stacks. ``saved`` has each earlier worker's states, by rank."""
-        for place, mean in self._means.items():
+        for place, mean in self.means.items():
             peers = [without_index(each) for each in saved[place :: self._owners.size]]
             for kind in mean.memory.now.keys() - set(mean.local_kinds):  # these are equal among the peers
                 mean.memory.now[kind].copy_(peers[0][kind])
@@ -171,31 +252,31 @@ class GroupedMean:
 
     def take_whole(self, states: Mapping[str, Tensor]) -> None:
         """Resumes with other stacks: gives each place its part of the ``states [1, numel]`` from :func:`whole_states`."""
-        for kind, whole in states.items():
-            vectors = _by_name(self._layout, whole)
+        self.take_states({kind: _by_name(self._layout, whole) for kind, whole in states.items()})
+
+    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+        """Gives each place its part of ``states [1, entries]``, by kind and by parameter. Server errors are left out."""
+        for kind in states.keys() & self._first.memory.now.keys() - {SERVER_ERROR}:
+            vectors = states[kind]
             for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
                 cut_up = self.stacking.parts(stack).cut(stack.read(vectors))
-                for place, mean in self._means.items():
+                for place, mean in self.means.items():
                     mean.memory.of(part)[kind].copy_(cut_up[:, place])
 
     # --- the states of a sharded process, by parameter -----------------------------------------------------------------
 
     def _by_parameter(self, state: Tensor) -> States:
-        """Returns a view of ``state`` for each parameter. A sharded process does not cut its stacks, so a part is a stack."""
-        views = {unit.name: state[:, :0] for unit in self._layout.units}  # an empty shard is in no stack
+        """Copies each parameter's entries out of a ``state``. A sharded process does not cut its stacks into parts."""
+        copies = {unit.name: state.new_empty(len(state), unit.numel, device="cpu") for unit in self._layout.units}
         for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
-            start = part.offset
-            for segment in stack.segments:
-                if segment.start == 0:  # the parameter's further segments follow without a gap
-                    views[segment.unit.name] = state[:, start : start + segment.unit.numel]
-                start += segment.numel
-        return views
+            stack.write(copies, part.flat(state).cpu())
+        return copies
 
     def states_by_parameter(self) -> dict[str, States]:
         """Returns each kind of state for each parameter's shard, in a form that depends on no stack.
 
-        Checkpoints store them like this. States that may restart from zero are left out. The server errors are a copy on the CPU,
-        with zeros in the slices that other groups average. All other states are views.
+        Checkpoints store them like this. States that may restart from zero are left out. All are copies on the CPU, and the
+        server errors have zeros in the slices that other groups average.
         """
         states = {kind: state for kind, state in self._first.memory.now.items() if not is_expendable(kind)}
         if SERVER_ERROR in states:
@@ -205,13 +286,13 @@ class GroupedMean:
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         """Restores the servers' errors of :meth:`states_by_parameter`, after the other states. The stacks may have changed."""
         spread = torch.zeros(1, self.stacking.part_layout.d, dtype=self._first.dtype, device="cpu")
-        for name, place in self._by_parameter(spread).items():
-            place.copy_(errors[name])
+        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
+            part.flat(spread).copy_(stack.read(errors))
         self._first.server_errors.restore(spread)
 
 
 def whole_states(
-    saved: Sequence[Mapping[str, Tensor]], config: CompressedMeanConfig, layout: Layout, stacking: Stacking
+    saved: Sequence[Mapping[str, Tensor]], config: CompressedMeanConfig, layout: Layout, stacking: MessagePlan
 ) -> States:
     """Joins the states that workers have ``saved`` for the parts of a ``stacking``, and averages them over the groups.
 
@@ -220,6 +301,7 @@ def whole_states(
     error.
     """
     rule = config.feedback
+    compressor = _for_the_stacks(config, stacking).compressor
     group_size = stacking.num_parts
     units = stacking.part_layout.units
     workers = [without_index(states) for states in saved]
@@ -229,18 +311,18 @@ def whole_states(
         return torch.cat([states[kind] for states in workers]).unflatten(0, (-1, group_size))
 
     kinds = [kind for kind in rule.local + rule.shared if kind not in rule.means and not is_expendable(kind)]
-    by_place = {kind: of_all_workers(kind).mean(0) for kind in kinds}
+    kinds = [kind for kind in kinds if kind in workers[0]]  # the saved run may have had another rule
+    by_place = {kind: of_all_workers(kind)[0] if kind in rule.shared else of_all_workers(kind).mean(0) for kind in kinds}
     if SERVER_ERROR in workers[0] and "error" in kinds and not rule.means:
-        cuts = [config.compressor.parts(unit.shape, len(saved) // group_size) for unit in units]
+        cuts = [compressor.parts(unit.shape, len(saved) // group_size) for unit in units]
         by_unit = of_all_workers(SERVER_ERROR).transpose(0, 1).split([parts.numel for parts in cuts], dim=-1)
         by_place["error"] += torch.cat([parts.join(errors) for parts, errors in zip(cuts, by_unit, strict=True)], dim=1)
     wholes = {kind: state.new_empty(1, layout.numel) for kind, state in by_place.items()}
     for kind, whole in wholes.items():
         vectors = _by_name(layout, whole)
         for stack, part in zip(stacking.stacks, units, strict=True):
-            joined = stacking.parts(stack).join(part.flat(by_place[kind])[None])
-            torch._foreach_copy_([segment.of(vectors) for segment in stack.segments], stack.split(joined))
-    return wholes | {own: wholes[shared] for own, shared in rule.means.items()}
+            stack.write(vectors, stacking.parts(stack).join(part.flat(by_place[kind])[None]))
+    return wholes | {own: wholes[shared] for own, shared in rule.means.items() if shared in wholes}
 
 
 def _by_name(layout: Layout, packed: Tensor) -> States:

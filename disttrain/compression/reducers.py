@@ -168,8 +168,9 @@ class Gather(Exchange):
         if is_mean:
             codec = codec.of_the_mean
         weights = None if is_mean else attendance.weights.shares
+        by_proposal = codec.split(rows) if is_mean else taken_apart(rows, payloads)
         # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
-        for proposal, own, received in zip(proposals, payloads, codec.split(rows), strict=True):
+        for proposal, own, received in zip(proposals, payloads, by_proposal, strict=True):
             decoder = codec.compressor.for_shape(proposal.unit.shape)
             # The faster decode_mean() is only for equal weights and for what encode() has made. Elastic sites may send any bytes.
             if weights is not None or world.elastic:
@@ -225,7 +226,7 @@ class TwoPhase(Exchange):
 
     def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
         parts = self.compressor.parts(unit.shape, num_workers)
-        return dict.fromkeys(self.local, error_bytes(parts.shape) if self.is_compact else parts.numel)
+        return dict.fromkeys(self.local, error_bytes(parts.shape, self.compressor) if self.is_compact else parts.numel)
 
     def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
         shapes = [self.compressor.parts(unit.shape, num_workers).shape for unit in units]
@@ -289,10 +290,10 @@ class TwoPhase(Exchange):
         mean = decoder.decode_mean(received, parts.numel, proposal.sum_dtype, in_any_order=True)
         keys = None if proposal.keys is None else random.bits(proposal.keys, world.size + 1)[..., -1]  # phase 1 took the others
         if self.is_compact:
-            add_error_(mean, proposal.old[COMPACT_SERVER_ERROR], parts.shape)
+            add_error_(mean, proposal.old[COMPACT_SERVER_ERROR], parts.shape, compressor=self.compressor)
             payload = encoder.encode(mean, keys)
             encoder.add_decoded_(mean, payload, -1.0)
-            store_error_(proposal.new[COMPACT_SERVER_ERROR], mean, parts.shape)
+            store_error_(proposal.new[COMPACT_SERVER_ERROR], mean, parts.shape, self.compressor)
             return payload
         if self.remembers and encoder.fuses_feedback and mean.dtype == torch.float32:
             old = {"error": proposal.old[SERVER_ERROR]}

@@ -1,27 +1,30 @@
-"""Joins a model's gradients to a few large *stacks*, so that a GPU codes many matrices with the same kernels.
+"""Joins a model's gradients or deltas to a few large *stacks*, so that a GPU codes many matrices with the same kernels.
 
 A stack is a matrix with the rows of neighbouring parameters of one *width*, which is the length of their rows. A very large
 parameter fills several stacks, and all biases and norms lie in flat ones.
 
 A stack is cut into a *part* for each process of a host. ``TwoPhase`` of `reducers.py` cuts each part again, so that each host
 averages one slice, as its *server*. Whoever gets one of the smallest slices is here its *owner*. Zeros pad a stack, so that all
-owners get equally many whole *bands*: the groups of rows that ``row_column`` codes together. `grouped_mean.py` stacks gradients,
-and `vector_parts.py` the deltas of a round.
+owners get equally many whole *bands*: the groups of rows that ``row_column`` codes together. `vector_parts.py` stacks the deltas
+of a round like this. Gradients have stacks of tiles under ``row_column`` (`tiles/`), and these stacks under other compressors.
 
 The stacks follow from the parameters' shapes and the numbers of processes alone. So neither DDP's buckets nor the device can
 change a result. Saved states are laid out by the stacks: a change to their sizes changes the format of checkpoints.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from math import prod
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from disttrain.compression.base import ceil_div
+from disttrain.compression.base import Compressor, ceil_div
 from disttrain.compression.row_column.geometry import BAND_ROWS, Geometry
 from disttrain.core.parameters import Layout, Unit
+from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import SHORT_SIDE, Parts
 
 MESSAGES_IN_A_STEP = 24
@@ -56,7 +59,8 @@ class Segment(NamedTuple):
         return vector if self.numel == vector.shape[1] else vector[:, self.start : self.stop]
 
 
-class Stack(NamedTuple):
+@dataclass(frozen=True)
+class Stack:
     """The entries of the ``segments``, and then zeros up to the ``shape``."""
 
     segments: tuple[Segment, ...]
@@ -71,18 +75,37 @@ class Stack(NamedTuple):
     def numel(self) -> int:
         return prod(self.shape)
 
-    @property
+    @cached_property
     def sizes(self) -> list[int]:
         """The entries of each segment, and last those of the padding."""
         sizes = [segment.numel for segment in self.segments]
         return [*sizes, self.numel - sum(sizes)]
 
+    def parts(self, number: int) -> Parts:
+        return Parts.of(self.shape, number)
+
     def read(self, vectors: Mapping[str, Tensor]) -> Tensor:
         """Returns the flattened stack ``[L, numel]`` of the parameters' ``vectors``. It may be a view of one of them."""
+        return self.joined([segment.of(vectors) for segment in self.segments])
+
+    def write(self, vectors: Mapping[str, Tensor], stack: Tensor) -> None:
+        """The reverse of :meth:`read`. A ``stack`` of one row is written to all."""
         views = [segment.of(vectors) for segment in self.segments]
+        copy_each_(views, self.split(stack.expand(len(views[0]), -1)))
+
+    def encode(self, vectors: Mapping[str, Tensor], coder: Compressor, count: int) -> Tensor:
+        """Returns payloads ``[L, count, bytes]`` for so many equal slices of the stack."""
+        return coder.encode(self.read(vectors).unflatten(1, (count, -1)))
+
+    def write_mean(self, vectors: Mapping[str, Tensor], coder: Compressor, payloads: Tensor) -> None:
+        """Overwrites the vectors with the senders' mean of ``payloads [count, senders, bytes]``."""
+        self.write(vectors, coder.decode_mean(payloads, self.numel // len(payloads), torch.float32).view(1, -1))
+
+    def joined(self, views: list[Tensor]) -> Tensor:
+        """Concatenates the segments' entries and the padding."""
         padding = self.sizes[-1]
         if padding:
-            views.append(views[0].new_zeros(len(views[0]), padding))
+            views = [*views, views[0].new_zeros(len(views[0]), padding)]
         return views[0] if len(views) == 1 else torch.cat(views, dim=1)
 
     def split(self, stack: Tensor) -> tuple[Tensor, ...]:
@@ -93,29 +116,49 @@ class Stack(NamedTuple):
         """Like :attr:`sizes`, for the part with the index ``place``, and without sizes of 0. `unused.py` needs them."""
         if parts.by_columns and parts.rows > 1:  # every part has some columns of every row
             return [size // parts.columns * parts.shape[1] for size in self.sizes if size]
-        sizes = []
-        start = -place * parts.numel  # of the next segment, relative to the start of this part
-        for segment in self.segments:
-            overlap = min(start + segment.numel, parts.numel) - max(start, 0)
-            if overlap > 0:
-                sizes.append(overlap)
-            start += segment.numel
-        padding = parts.numel - sum(sizes)
-        return [*sizes, padding] if padding else sizes
+        return sizes_in_a_range(self.sizes[:-1], place * parts.numel, parts.numel)
 
 
-class Stacking:
+def sizes_in_a_range(sizes: Sequence[int], first: int, length: int) -> list[int]:
+    """Returns how much of some consecutive runs lies in a range, without sizes of 0, and last the rest of the range."""
+    overlaps = []
+    start = -first  # of the next run, relative to the start of the range
+    for size in sizes:
+        overlap = min(start + size, length) - max(start, 0)
+        if overlap > 0:
+            overlaps.append(overlap)
+        start += size
+    padding = length - sum(overlaps)
+    return [*overlaps, padding] if padding else overlaps
+
+
+class MessagePlan:
     """The stacks of a layout, and the messages in which they travel.
 
-    Args:
-        num_parts: the number of processes among which each stack is divided.
-        num_servers: the number of hosts among which each of those parts is divided again; 1 without two phases.
-
     Attributes:
-        stacks: in the order of their first parameters.
+        stacks: in the order in which states are laid out.
         messages: the stacks that are sent together, in the order in which backward usually completes them.
+        num_parts: the number of processes among which each stack is divided.
         part_layout: the parts of the stacks that one process owns, as if they were parameters.
     """
+
+    def __init__(self, stacks: list[Stack], messages: list[list[Stack]], num_parts: int) -> None:
+        self.stacks = stacks
+        self.messages = messages
+        self.num_parts = num_parts
+        units = []
+        offset = 0
+        for stack in stacks:
+            units.append(Unit(stack.name, self.parts(stack).shape, offset))
+            offset += units[-1].numel
+        self.part_layout = Layout(tuple(units), offset)
+
+    def parts(self, stack: Stack) -> Parts:
+        return stack.parts(self.num_parts)
+
+
+class Stacking(MessagePlan):
+    """Joins parameters of one width. ``num_servers`` hosts divide each part again; that is 1 without two phases."""
 
     def __init__(self, layout: Layout, width_of: WidthOf, num_parts: int, num_servers: int) -> None:
         self.num_parts = num_parts
@@ -127,16 +170,7 @@ class Stacking:
         numbers = {unit.name: number for number, unit in enumerate(layout.units)}
         stacks = self._stacks([unit for unit in layout.units if unit.numel], width_of)
         self.stacks = sorted(stacks, key=lambda stack: numbers[stack.segments[0].unit.name])
-        self.messages = list(self._messages())
-        units = []
-        offset = 0
-        for stack in self.stacks:
-            units.append(Unit(stack.name, self.parts(stack).shape, offset))
-            offset += units[-1].numel
-        self.part_layout = Layout(tuple(units), offset)
-
-    def parts(self, stack: Stack) -> Parts:
-        return Parts.of(stack.shape, self.num_parts)
+        super().__init__(self.stacks, list(self._messages()), num_parts)
 
     def _stacks(self, units: Sequence[Unit], width_of: WidthOf) -> Iterator[Stack]:
         """Fills a stack for each width, and yields it when it is full. It begins with the last parameter, as backward does."""

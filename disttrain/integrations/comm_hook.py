@@ -123,10 +123,23 @@ class CommHookState:
             there = "worker {} of {}".format(*saved["worker"])
             here = "worker {} of {}".format(*self._worker())
             raise ValueError(f"the state is of {there}, and this is {here}: let every worker save its own, or load none")
-        if strategy.local and saved["arrangement"] != self._arrangement():
-            size = saved["arrangement"].get("group_size", 1)
+        size = saved["arrangement"].get("group_size", 1)
+        if strategy.local and size != self._arrangement().get("group_size", 1):
             raise ValueError(f"the state is of other groups of workers: give group_size={size}, or load none")
-        restore_states(strategy, saved["strategy"])
+        if not strategy.local or saved["arrangement"] == self._arrangement():
+            restore_states(strategy, saved["strategy"])
+            return
+        present = self.state_dict()
+        try:
+            self._restore_in_its_layout(saved)
+        except ValueError:
+            self._restore_in_its_layout(present)
+            raise
+
+    def _restore_in_its_layout(self, saved: Mapping[str, Any]) -> None:
+        if isinstance(self.strategy, HasArrangement):
+            self.strategy.rearrange(saved["arrangement"])
+        restore_states(self.strategy, saved["strategy"])
 
     def _worker(self) -> list[int]:
         return [self.strategy.world.rank, self.strategy.world.size]

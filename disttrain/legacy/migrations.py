@@ -12,6 +12,7 @@ from disttrain.core.versions import (
     CHECKPOINT,
     CONFIG,
     FEDERATED_STATE,
+    HOOK_STATE,
     MEMBERS,
     PREPARATION,
     TOKENS,
@@ -240,6 +241,8 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 7): (8, _kind_by_keys),  # the processes of a sharded host convert theirs together, by relayed_states.py
     # Under any strategy, it has a copy of 16-bit weights beside float32 ones. Weights that stay in place do not read that.
     (ATTACH_STATE, 8): (9, _unchanged),
+    # As in checkpoint 15 and attach state 8, error feedback is not in tiles. compression/moving_states.py moves it there.
+    (HOOK_STATE, 1): (2, _unchanged),
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (FEDERATED_STATE, 2): (3, _unchanged),  # it lacks the sites' sizes, which its weighting does not need
     (FEDERATED_STATE, 3): (4, _unchanged),  # without the sites' reports on their data, an owner compares with their first sizes

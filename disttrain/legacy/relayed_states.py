@@ -38,6 +38,7 @@ def take_relayed_states(strategy: Strategy, part: OwnShards, saved: Mapping[str,
         part.model.write(division.pieces, vector.to(part.x.device), shards)
         for name, state in states[kind].items():
             state.copy_(shards[name].view(state.shape))
+    strategy.take_states(states)
     if SERVER_ERROR in states.keys() & saved.keys():
         strategy.take_server_errors(states[SERVER_ERROR])
 

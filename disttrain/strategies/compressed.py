@@ -2,9 +2,10 @@
 
 All workers apply the same mean to the same optimizer, so the recipe is DDP's. `compression/` has the compressors and the rules.
 
-The driver passes a step's gradients to ``reduce``, some parameters at a time. If ``owners`` is None, a worker sends them alone
-(``CompressedMean``). Otherwise its *group*, usually a host, averages them first, and each process sends a part (``GroupedMean``,
-and `in_groups.py`). The step's new error feedback is *committed* only if all gradients were finite.
+The driver passes a step's gradients to ``reduce``, some parameters at a time. A ``GroupedMean`` joins them to a few messages:
+a *group*, usually a host, averages them first, and each process sends a part (`in_groups.py`). A ``CompressedMean`` sends each
+parameter by itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``.
+The step's new error feedback is *committed* only if all gradients were finite.
 
 An exchange may have *two phases*: each sender is the *server* that averages one slice for all, and compresses that mean again.
 What this second compression leaves out is the *server error*. Checkpoints call the methods under "states": see `roles.py`.
@@ -22,7 +23,16 @@ from disttrain.compression import EF14, EF21, CompactEF14, Compressor, EControl,
 from disttrain.compression.base import MissingMethod, is_built_in
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.feedback_states import is_expendable
-from disttrain.compression.grouped_mean import GroupedMean, StepOptions, stacking_for, whole_states, without_index
+from disttrain.compression.grouped_mean import (
+    GroupedMean,
+    Packing,
+    StepOptions,
+    packing_for,
+    plan_for,
+    whole_states,
+    without_index,
+)
+from disttrain.compression.moving_states import LaidOutStates, move_states
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.core.parameters import Unit
@@ -39,6 +49,7 @@ from disttrain.strategies.roles import (
     report_lost_errors,
 )
 from disttrain.worlds.messages import PLAIN, Attendance, Header
+from disttrain.worlds.part_owners import PartOwners, lone_owners
 from disttrain.worlds.weighing import Weights
 
 FADING = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
@@ -67,9 +78,10 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
     def __init__(self, config: "CompressedConfig") -> None:
         super().__init__(config)
         self.mean: CompressedMean | GroupedMean = CompressedMean(config)
-        # Both are False only in a run that an earlier release has begun: see rearrange().
+        self._lone_owners: PartOwners | None = None
+        # A checkpoint may change these two: see rearrange().
         self._relays_parts = True  # whether a sharded worker whose leader sends for it may take two phases
-        self._joins = True  # whether groups join several parameters to one matrix (a stack) before they compress
+        self._packing = packing_for(config)
         self._saved_group_size: int | None = None
 
     def arrange(self, group_size: int) -> None:
@@ -82,14 +94,39 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         whole = self.world.part.whole(layout)
         mean = CompressedMean(self.config)
         self.mean = mean  # frees the old states before the new ones are allocated
-        if self.owners is None:
+        if self._is_relayed:
+            self._packing = Packing.BY_WIDTH
+        if self.owners is None and self._packing is not Packing.TILES:
             mean.begin(layout, self.world, self.x.dtype, self.x.device, self.seed, whole=whole, relays_parts=self._relays_parts)
         else:
-            self.mean = GroupedMean(self.config, self.owners, layout, whole, self.x, self.seed, self._joins)
+            self.mean = GroupedMean(self.config, self._senders(), layout, whole, self.x, self.seed, self._packing)
         self._reduced: set[str] = set()  # the parameters of this step so far
         self._finite_flags: list[Tensor] = []  # for each call of this step, whether all was finite; a GroupedMean has its own
         self._exchanged: _Exchanged | None = None
         self._finite = True
+
+    @property
+    def _is_relayed(self) -> bool:
+        """Whether a hub or a sharded worker's leader passes the messages on. Both need a payload for each parameter."""
+        return self.owners is None and (self.world.elastic or self.world.part.is_joined or self.world.site.size > 1)
+
+    def _senders(self) -> PartOwners:
+        if self.owners is not None:
+            return self.owners
+        if self._lone_owners is None:
+            self._lone_owners = lone_owners(self.world)
+        return self._lone_owners
+
+    def _repack(self) -> None:
+        """Moves the states into tiles, or out of them, if a checkpoint had them otherwise than this run needs them."""
+        packing = packing_for(self.config)
+        if packing is self._packing or Packing.TILES not in (packing, self._packing) or self._is_relayed:
+            return
+        old = LaidOutStates.of(self.mean, self._senders())
+        old.offload()
+        self._packing = packing
+        self._lay_out_states()
+        move_states(old, LaidOutStates.of(self.mean, self._senders()), self.x.device)
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -117,6 +154,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         was_interrupted = bool(names & self._reduced)  # a parameter comes again before all have come
         if was_interrupted or not self._reduced:
             self.settle()
+            self._repack()
             self._reduced = set()
             self._finite_flags = []
             is_compressed = int(self.mean.exchanges) >= self.config.warmup_steps
@@ -220,6 +258,10 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         assert isinstance(self.mean, GroupedMean)
         return self.mean.states_by_parameter()
 
+    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+        assert isinstance(self.mean, GroupedMean)
+        self.mean.take_states(states)
+
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         if isinstance(self.mean, GroupedMean):
             self.mean.take_server_errors(errors)
@@ -231,17 +273,21 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
 
     @property
     def arrangement(self) -> dict[str, int]:
-        return super().arrangement | {"relays_parts": int(self._relays_parts), "joins": int(self._joins)}
+        own = {"relays_parts": int(self._relays_parts), "joins": int(self._packing is not Packing.APART)}
+        if self._packing is Packing.TILES:
+            own["tiles"] = 1
+        return super().arrangement | own
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Lays out the states as the saved run did. Checkpoints of earlier releases lack ``joins`` or ``relays_parts``."""
+        """Lays out the states as the saved run did. Checkpoints of earlier releases lack some of the keys."""
         if not self.local and saved.get("joins"):  # without states, any groups will do
             return
         self._saved_group_size = saved.get("group_size", 1)
-        before = (self._relays_parts, self._joins)
+        before = (self._relays_parts, self._packing)
         self._relays_parts = bool(saved.get("relays_parts"))
-        self._joins = self._saved_group_size == 1 or bool(saved.get("joins"))
-        if (self._relays_parts, self._joins) != before:
+        joins = self._saved_group_size == 1 or saved.get("joins")
+        self._packing = Packing.TILES if saved.get("tiles") else Packing.BY_WIDTH if joins else Packing.APART
+        if (self._relays_parts, self._packing) != before:
             self._lay_out_states()
         super().rearrange(saved)
 
@@ -259,13 +305,18 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         """Copies the saved states. If they were cut into other parts, it joins them to whole parameters and cuts them anew."""
         size = self._saved_group_size or self.group_size  # of the saved run's groups
         mean = self.mean
-        if size == self.group_size == 1:
+        are_tiles = self._packing is Packing.TILES
+        is_sharded = not self.world.part.has_all_rows  # its states were restored by parameter, and fit already
+        if size == self.group_size == 1 and (is_sharded or not are_tiles):
             mean.adopt(saved)
             return
         servers = len(saved) // size if SERVER_ERROR in without_index(saved[0]) else 1
         # This is how the saved run has joined the parameters, and cut them into parts.
-        stacking = stacking_for(self.config, self.layout, self.layout, size, servers, joins=self._joins and size > 1)
-        if isinstance(mean, GroupedMean) and size == self.group_size and stacking.stacks == mean.stacking.stacks:
+        packing = self._packing if are_tiles or size > 1 else Packing.APART
+        stacking = plan_for(self.config, self.layout, self.layout, size, servers, packing)
+        rule = self.config.feedback
+        has_all = without_index(saved[0]).keys() >= {*rule.local, *rule.shared}
+        if isinstance(mean, GroupedMean) and has_all and size == self.group_size and stacking.stacks == mean.stacking.stacks:
             mean.adopt(saved)
         else:
             mean.take_whole(whole_states(saved, self.config, self.layout, stacking))

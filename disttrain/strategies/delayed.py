@@ -195,6 +195,10 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
                 states[kind] = {unit.name: unit.flat(vector) for unit in self.layout.units}
         return states
 
+    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+        if isinstance(self.inner, HasStatesByParameter):
+            self.inner.take_states(states)
+
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         if isinstance(self.inner, HasStatesByParameter):
             self.inner.take_server_errors(errors)

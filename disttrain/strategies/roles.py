@@ -233,10 +233,13 @@ class HasStatesByParameter(ABC):
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
         """Returns the states that grow with the model, as ``[1, entries]`` by their kind and by each parameter's name.
 
-        They are restored by copying into them. Only the *server errors* are copies, and must then be passed to
+        They are restored by copying into them, and passing them to :meth:`take_states`. The *server errors* then go to
         :meth:`take_server_errors`. They are what a host has lost in compressing its slice of the mean, under
         ``reducer=two_phase``.
         """
+
+    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:  # noqa: B027
+        """Stores those results of :meth:`states_by_parameter` that are copies."""
 
     @abstractmethod
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None: ...

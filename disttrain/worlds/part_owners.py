@@ -30,14 +30,14 @@ class PartOwners:
         size: the number of processes in a group.
         number: the number of groups.
         num_parts: the number of parts into which a process cuts its gradients: ``size``, or 1 if FSDP has cut them already.
-        inside: for each group in this process, the lane of its members.
+        inside: for each group in this process, the lane of its members. It is empty if every worker sends alone.
         across: for each place in this process, the lane to the other groups.
     """
 
     def __init__(self, inside: Sequence[Lane], across: Sequence[Lane], num_parts: int) -> None:
         self.inside = [lane for lane in inside if len(lane.rows)]
         self.across = {place: lane for place, lane in enumerate(across) if len(lane.rows)}
-        self.size = inside[0].size
+        self.size = inside[0].size if inside else 1
         self.number = across[0].size
         self.num_parts = num_parts
 
@@ -64,6 +64,8 @@ class PartOwners:
 
     def holds_for_all(self, flags: ByPlace) -> Tensor:
         """Returns whether a boolean is true at all places. The result is a tensor, which avoids a GPU sync."""
+        if not self.inside:
+            return flags[0]
         return self._gather_inside({place: flag.view(1, 1) for place, flag in flags.items()}).all()
 
     def _gather_inside(self, results: ByPlace) -> Tensor:
@@ -89,6 +91,11 @@ def owners_in(world: World, group_size: int) -> PartOwners | None:
     if group_size == 1:
         return None
     return in_groups(world, group_size, num_parts=group_size, in_step=True)
+
+
+def lone_owners(world: World) -> PartOwners:
+    """Creates the lane for workers without groups, each of which sends its whole gradient."""
+    return PartOwners([], [world.lane("steps across", in_step=True)], num_parts=1)
 
 
 def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> PartOwners:

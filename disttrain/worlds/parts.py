@@ -36,6 +36,13 @@ class Parts(NamedTuple):
     columns: int
     number: int
     by_columns: bool = False
+    block: tuple[int, ...] = ()
+    """The shape of a row, if the rows stand for blocks."""
+
+    @classmethod
+    def of_blocks(cls, shape: Sequence[int], number: int) -> "Parts":
+        """Cuts along the first axis, and keeps the others."""
+        return cls(shape[0], prod(shape[1:]), number, block=tuple(shape[1:]))
 
     @classmethod
     def flat(cls, numel: int, number: int) -> "Parts":
@@ -55,6 +62,8 @@ class Parts(NamedTuple):
         if self.by_columns:
             return self.rows, ceil(self.columns / self.number)
         rows = ceil(self.rows / self.number)
+        if self.block:
+            return rows, *self.block
         return (rows,) if self.columns == 1 else (rows, self.columns)
 
     @property

@@ -10,20 +10,22 @@ Rows whose squares overflow count as not finite, as they do when gradients are c
 Callers first ask ``for_shape`` of `base.py` for a parameter's compressor. That calls ``columns_for`` and ``with_columns``, and so
 returns an ``_OfMatrices``, or a cast to bfloat16 for a small parameter.
 
-The work is done by `kernels.py` for long vectors on a CPU with a C compiler, and otherwise by `in_torch.py`.
+The work is done by `kernels.py` for long vectors on a CPU with a C compiler, by `on_gpu.py` for tiles on a GPU with
+Triton, and otherwise by `in_torch.py`.
 """
 
 from collections.abc import Mapping, Sequence
 from functools import cache
+from types import ModuleType
 from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Recurrence, compressors
-from disttrain.compression.row_column import geometry, in_torch, kernels
+from disttrain.compression.row_column import geometry, in_torch, kernels, on_gpu
 from disttrain.compression.row_column.geometry import BAND_ROWS, ROW_OF_A_VECTOR, Geometry
-from disttrain.compression.vector_passes import is_on_cpu
+from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
 from disttrain.worlds.parts import Parts
 
 STABLE_SHARE = {1: 0.4, 2: 0.5, 3: 0.6, 4: 0.8}
@@ -72,8 +74,9 @@ class RowColumn(Compressor):
         return self.encode_with_feedback_(x, Recurrence(), {}, {})  # without old and new states, nothing is fed back
 
     def encode_with_feedback_(self, g: Tensor, rule: Recurrence, old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> Tensor:
-        backend = kernels if kernels.serve(g, *old.values(), *new.values()) else in_torch
-        return backend.encode(g.detach(), self.geometry(g.shape[-1]), rule, old, new)
+        layout = self.geometry(g.shape[-1])
+        payloads: Tensor = _backend_for(layout, g, *old.values(), *new.values()).encode(g.detach(), layout, rule, old, new)
+        return payloads
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
         return self.decode_mean(payload[..., None, :], d, torch.float32)
@@ -81,17 +84,19 @@ class RowColumn(Compressor):
     def decode_mean(
         self, payloads: Tensor, d: int, dtype: torch.dtype, in_any_order: bool = False, out: Tensor | None = None
     ) -> Tensor:
-        """Writes the mean directly if the C kernels or a GPU can. Otherwise, the base class adds the senders to zeros."""
+        """Writes the mean directly if kernels or a GPU can. Otherwise, the base class adds the senders to zeros."""
         senders = payloads.shape[-2]
-        if out is not None and is_on_cpu(payloads) and kernels.serve(out, out):
-            kernels.add_decoded_(out, payloads, [1 / senders] * senders, self._geometry_of(payloads, d), clears=True)
+        layout = self._geometry_of(payloads, d)
+        if out is None:
+            out = fresh_empty(payloads.new_empty((), dtype=dtype).expand(*payloads.shape[:-2], d))
+        backend = _backend_for(layout, out, out)
+        if backend is not in_torch and payloads.device == out.device:
+            backend.add_decoded_(out, payloads, [1 / senders] * senders, layout, clears=True)
             return out
         is_exact = senders.bit_count() == 1  # multiplying by 1 / n rounds nothing if n is a power of two
         if is_on_cpu(payloads) or dtype != torch.float32 or not (is_exact or in_any_order):
             return super().decode_mean(payloads, d, dtype, out=out)
-        if out is None:
-            out = payloads.new_empty(*payloads.shape[:-2], d, dtype=dtype)
-        return in_torch.decode_mean(payloads, self._geometry_of(payloads, d), in_any_order, out)
+        return in_torch.decode_mean(payloads, layout, in_any_order, out)
 
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
         self.add_decoded_mean_(out, payload[..., None, :], [scale])
@@ -99,7 +104,7 @@ class RowColumn(Compressor):
     def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
         layout = self._geometry_of(payloads, out.shape[-1])
         senders = payloads.shape[-2]
-        backend = kernels if is_on_cpu(payloads) and kernels.serve(out, out) else in_torch
+        backend = _backend_for(layout, out, out) if payloads.device == out.device else in_torch
         backend.add_decoded_(out, payloads, weights or [1 / senders] * senders, layout)
 
     def _geometry_of(self, payloads: Tensor, d: int) -> Geometry:
@@ -107,6 +112,13 @@ class RowColumn(Compressor):
         if payloads.dtype != torch.uint8 or payloads.shape[-1] != layout.payload_bytes:
             raise RuntimeError(f"{d} entries need {layout.payload_bytes} bytes, got {payloads.shape[-1]}")
         return layout
+
+
+def _backend_for(layout: Geometry, x: Tensor, *written: Tensor) -> ModuleType:
+    """Returns the fastest module that can read ``x``, and use the ``written`` tensors in place."""
+    if x.is_cuda:
+        return on_gpu if on_gpu.serve(layout, x, *written) else in_torch
+    return kernels if kernels.serve(x, *written) else in_torch
 
 
 class _OfMatrices(RowColumn):

@@ -19,11 +19,14 @@
 #define LEAST_ERROR 1e-30f /* an error that fades would become denormal, and very slow */
 #define PADDING 32
 #define SHORTEST_ROW 32 /* as in geometry.py */
+#define ROW_BITS 22 /* as in scattered.py */
+#define ROWS_AHEAD 8
 #define EACH(j, n) _Pragma("omp simd") for (int64_t j = 0; j < (n); j++)
 
 typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
 typedef union { uint32_t bits; float value; } Word;
-typedef struct { int64_t bits, bands, height, columns; } Geometry;
+typedef struct { int64_t bits, bands, height, columns, header_bytes; } Geometry;
+typedef float *const *Tensors; /* unless this is null, a vector is a table of rows in these tensors: see scattered.py */
 
 static inline int64_t row_bytes(const Geometry *of) { return of->bits * ((of->columns + 7) / 8); }
 static inline int64_t band_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
@@ -33,6 +36,19 @@ static inline float centre_of(int bits, int has_zeros) { return ((1 << bits) - 1
 /* Returns how many entries of the row that begins at `start` a vector of d entries has. */
 static inline int64_t length_at(int64_t start, int64_t d, const Geometry *of) {
     return start >= d ? 0 : d - start < of->columns ? d - start : of->columns;
+}
+
+static inline float *row_in(Tensors tensors, int32_t entry, int64_t width) {
+    return entry < 0 ? NULL : tensors[entry >> ROW_BITS] + (entry & ((1 << ROW_BITS) - 1)) * width;
+}
+
+/* Returns a vector's row, or null for padding. No processor can guess where a table's next rows lie, so it is told. */
+static inline float *row_of(const void *vector, Tensors tensors, int64_t row, const Geometry *of) {
+    if (!tensors) return (float *)vector + row * of->columns;
+    const int32_t *table = vector;
+    const float *later = row + ROWS_AHEAD < of->bands * of->height ? row_in(tensors, table[row + ROWS_AHEAD], of->columns) : NULL;
+    for (int64_t j = 0; later && j <= of->columns; j += 16) __builtin_prefetch(later + j, 0, 2);
+    return row_in(tensors, table[row], of->columns);
 }
 
 static inline float dot(const float *a, const float *b, int64_t n) {
@@ -80,18 +96,18 @@ static inline __attribute__((always_inline)) void unpack_field(uint8_t *integers
 /* --- encoding ----------------------------------------------------------------------------------------------------------------- */
 
 typedef struct { const float *g, *error, *estimate; float *new_error, *new_estimate; uint8_t *payload; } Vector;
-typedef struct { float *x, *norms, *columns, *inverses, *levels; uint8_t *integers; } Scratch;
+typedef struct { float *x, *norms, *columns, *inverses, *levels; uint8_t *integers; Tensors tensors; } Scratch;
 typedef struct { float spacing, fed_back, kept; } Rule;
 
 /* Writes what the rule wants to send to the scratch band, and its rows' norms. Returns whether they are finite. */
-static int propose(const Vector *v, int64_t start, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
+static int propose(const Vector *v, int64_t band, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
     const int64_t n = padded(of);
     const float fed_back = rule->fed_back;
     float *squares = s->columns;
     memset(squares, 0, n * sizeof(float));
-    for (int64_t row = 0; row < of->height; row++, start += of->columns) {
-        const int64_t length = length_at(start, d, of);
-        const float *g = v->g + start;
+    for (int64_t row = 0, start = band * of->height * of->columns; row < of->height; row++, start += of->columns) {
+        const float *g = row_of(v->g, s->tensors, band * of->height + row, of);
+        const int64_t length = g ? length_at(start, d, of) : 0;
         float *x = s->x + row * n;
         if (v->estimate) {
             const float *estimate = v->estimate + start;
@@ -181,10 +197,10 @@ static void remember(const Vector *v, int64_t start, int64_t length, const float
 static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
     const int64_t n = padded(of), height = of->height, eighth = (of->columns + 7) / 8;
     for (int64_t band = 0; band < of->bands; band++) {
-        uint8_t *bytes = v->payload + 1 + band * band_bytes(of), *packed = bytes + 2 * height + of->columns;
+        uint8_t *bytes = v->payload + of->header_bytes + band * band_bytes(of), *packed = bytes + 2 * height + of->columns;
         int64_t start = band * height * of->columns;
-        if (!propose(v, start, d, of, rule, s)) {
-            memset(v->payload, 0, 1 + of->bands * band_bytes(of));
+        if (!propose(v, band, d, of, rule, s)) {
+            memset(v->payload, 0, of->header_bytes + of->bands * band_bytes(of));
             return;
         }
         scale_columns(bytes + 2 * height, of, s);
@@ -202,18 +218,18 @@ static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const 
             remember(v, start, length_at(start, d, of), s->x + row * n, s->levels, scale.value, rule->kept - rule->fed_back);
         }
     }
-    v->payload[0] = 1;
+    memset(v->payload, 1, of->header_bytes);
 }
 
 /* Codes `count` vectors of d entries. A state that the rule does not have is null. Returns 0 if memory is short. */
-int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule) {
+int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule, Tensors tensors) {
     const int64_t n = padded(of);
     float *memory = malloc(((of->height + 4) * n + of->height) * sizeof(float));
     if (!memory) return 0;
     memset(memory, 0, 4 * n * sizeof(float));
     const Scratch s = {
         .columns = memory, .inverses = memory + n, .levels = memory + 2 * n, .integers = (uint8_t *)(memory + 3 * n),
-        .x = memory + 4 * n, .norms = memory + (of->height + 4) * n,
+        .x = memory + 4 * n, .norms = memory + (of->height + 4) * n, .tensors = tensors,
     };
     for (int64_t number = 0; number < count; number++) encode_vector(vectors + number, d, of, rule, &s);
     free(memory);
@@ -225,15 +241,17 @@ int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, 
 typedef struct { float *out; const uint8_t *payloads; } Sum;
 typedef struct { int64_t count, stride; const float *weights; } Senders;
 
-static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of, const Senders *senders, int64_t clears, float *scratch) {
-    const int64_t height = of->height, eighth = (of->columns + 7) / 8, offset = 1 + band * band_bytes(of);
+static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of, const Senders *senders, int64_t clears,
+                     Tensors tensors, float *scratch) {
+    const int64_t height = of->height, eighth = (of->columns + 7) / 8, offset = of->header_bytes + band * band_bytes(of);
     uint8_t *integers = (uint8_t *)scratch;
     float *all_columns = scratch + padded(of);
     for (int64_t sender = 0; sender < senders->count; sender++)
         read_columns(all_columns + sender * of->columns, sum->payloads + sender * senders->stride + offset + 2 * height, of->columns);
     for (int64_t row = 0, start = band * height * of->columns; row < height && start < d; row++, start += of->columns) {
         const int64_t length = length_at(start, d, of);
-        float *sums = sum->out + start;
+        float *sums = row_of(sum->out, tensors, band * height + row, of);
+        if (!sums) continue;
         if (clears) memset(sums, 0, length * sizeof(float));
         for (int64_t sender = 0; sender < senders->count; sender++) {
             const uint8_t *payload = sum->payloads + sender * senders->stride, *bytes = payload + offset;
@@ -251,17 +269,29 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
 /* Adds to each of `count` vectors its senders' weighted payloads, which are `stride` bytes apart. With `clears`, it overwrites
  * the vectors. Returns 0 if memory is short. */
 __attribute__((flatten)) int add_decoded(const Sum *sums, int64_t count, int64_t d, const Geometry *of, int64_t stride,
-                                         const float *weights, int64_t num_senders, int64_t clears) {
+                                         const float *weights, int64_t num_senders, int64_t clears, Tensors tensors) {
     const Senders senders = {num_senders, stride, weights};
     float *scratch = malloc((num_senders + 1) * padded(of) * sizeof(float));
     if (!scratch) return 0;
     /* LoRA's rows are too short for the vector instructions of a loop of unknown length. In this call, the compiler sees it. */
-    const Geometry of_short_rows = {of->bits, of->bands, of->height, SHORTEST_ROW};
+    const Geometry of_short_rows = {of->bits, of->bands, of->height, SHORTEST_ROW, of->header_bytes};
     for (int64_t number = 0; number < count; number++)
         for (int64_t band = 0; band < of->bands; band++) {
-            if (of->columns == SHORTEST_ROW) add_band(sums + number, band, d, &of_short_rows, &senders, clears, scratch);
-            else add_band(sums + number, band, d, of, &senders, clears, scratch);
+            if (of->columns == SHORTEST_ROW) add_band(sums + number, band, d, &of_short_rows, &senders, clears, tensors, scratch);
+            else add_band(sums + number, band, d, of, &senders, clears, tensors, scratch);
         }
     free(scratch);
+    return 1;
+}
+
+/* --- copying ------------------------------------------------------------------------------------------------------------------ */
+
+int copy_rows(const int32_t *table, Tensors tensors, float *tiles, int64_t count, int64_t width, int64_t to_tiles) {
+    const Geometry of = {.bands = count, .height = 1, .columns = width};
+    for (int64_t number = 0; number < count; number++, tiles += width) {
+        float *row = row_of(table, tensors, number, &of);
+        if (row) memcpy(to_tiles ? tiles : row, to_tiles ? row : tiles, width * sizeof(float));
+        else if (to_tiles) memset(tiles, 0, width * sizeof(float));
+    }
     return 1;
 }

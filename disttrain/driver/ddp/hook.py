@@ -55,7 +55,7 @@ class DDPRoute(GradientRoute):
     arrival of the last mean.
 
     The caller registers :meth:`reduce` with ``ddp``. With its option ``skip_all_reduce_unused_params``, DDP may leave out any
-    unused bucket, also the last. So each bucket is then exchanged by itself. Closing ``undo`` removes the route's own hooks.
+    unused bucket, also the last. So a pass may then end with backward. Closing ``undo`` removes the route's own hooks.
 
     Threads, between which there is no lock:
 
@@ -209,9 +209,14 @@ class DDPRoute(GradientRoute):
         if lane is None:
             return self._start_mean(bucket)
         done = self._hand_over(lane, bucket.parameters(), gradients_in(bucket))
-        if self._skips_buckets:
-            self._end_the_pass()
+        if self._skips_buckets and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
+            # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
+            Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
         return done.then(partial(_buffer_after, buffer))
+
+    def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
+        if self.exchanges == exchanges_before:
+            self._end_the_pass()
 
     def _start_mean(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Starts torch's own all-reduce.
@@ -242,7 +247,7 @@ class DDPRoute(GradientRoute):
         """Adds gradients to this pass's jobs. Returns a future that completes when all of the pass's gradients are means."""
         units = [self._units.get(id(parameter)) for parameter in parameters]
         if self._pass is None or self._pass.jobs.has_any(units):  # a gradient comes twice if an earlier pass has failed
-            jobs = GradientJobs(self._strategy, lane, is_whole_pass=not self._skips_buckets)
+            jobs = GradientJobs(self._strategy, lane)
             self._pass = _OpenPass(jobs, _new_future(gradients[0].device))
         jobs, done = self._pass
         jobs.add(units, gradients)

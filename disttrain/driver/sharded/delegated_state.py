@@ -47,6 +47,10 @@ class StateWithADelegate(DividedState):
         of_gradients = {name.removeprefix(PREFIX): pieces for name, pieces in saved.items() if name.startswith(PREFIX)}
         return super().own_pieces(of_rounds) | _prefixed(self._of_the_delegate.own_pieces(of_gradients))
 
+    def take_pieces(self, pieces: States) -> None:
+        of_gradients = {name.removeprefix(PREFIX): piece for name, piece in pieces.items() if name.startswith(PREFIX)}
+        self._of_the_delegate.take_pieces(of_gradients)
+
 
 def _of_rounds(states: States) -> States:
     return {name: state for name, state in states.items() if not name.startswith(PREFIX)}

@@ -105,6 +105,15 @@ class StateOfShards:
         pieces = {piece: self._own_entries(name, saved[piece]) for piece, name in names.items() if piece in saved}
         return pieces | {name: saved[name][0] for name in self._of_this_process() if name in saved}
 
+    def take_pieces(self, pieces: Mapping[str, Tensor]) -> None:
+        """Hands the restored :meth:`pieces` back to the strategy, of whose states they may be copies."""
+        if not isinstance(self._strategy, HasStatesByParameter):
+            return
+        names = list(self._part.blocks)
+        suffix = piece_name("", names[0])
+        kinds = [piece.removesuffix(suffix) for piece in pieces if piece.endswith(suffix)]
+        self._strategy.take_states({kind: {name: pieces[piece_name(kind, name)] for name in names} for kind in kinds})
+
     def server_errors(self, saved: Pieces) -> dict[str, Tensor]:
         """Returns the ``saved`` server errors for this process's shards, by parameter. Those not saved are left out.
 

@@ -270,7 +270,8 @@ class SiteWeights(ShardedWeights):
     def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
         return self._state.own_pieces(saved)
 
-    def take_server_errors(self, saved: Pieces) -> None:
+    def take_pieces(self, restored: dict[str, Tensor], saved: Pieces) -> None:
+        self._state.take_pieces(restored)
         if isinstance(self.strategy, HasStatesByParameter):
             errors = self._state.server_errors(saved)
             if errors:

@@ -123,6 +123,9 @@ class DividedState:
         found = {name: saved[name] for name in self.pieces() if name in saved}
         return {name: shards[0] if len(shards) == 1 else torch.cat(list(shards), dim=1) for name, shards in found.items()}
 
+    def take_pieces(self, pieces: States) -> None:
+        """Does nothing, because these :meth:`pieces` are views of the states."""
+
     def server_errors(self, saved: Pieces) -> dict[str, Tensor]:
         """Returns the spread server errors of this process's parameters; empty unless `own_shards.py` has ``saved`` them."""
         names = {unit.name: piece_name(SPREAD_SERVER_ERROR, unit.name) for unit in self._strategy.layout.units}

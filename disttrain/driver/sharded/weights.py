@@ -140,8 +140,8 @@ class ShardedWeights(ModelWeights):
         """Returns the values for :meth:`pieces` from those that any number of processes have ``saved``."""
         return {}
 
-    def take_server_errors(self, saved: Pieces) -> None:
-        """Restores the server errors (see `own_shards.py`), after all other pieces. Copying into a piece may not do that."""
+    def take_pieces(self, restored: dict[str, Tensor], saved: Pieces) -> None:
+        """Stores the ``restored`` :meth:`pieces`, which may be copies, and then the ``saved`` server errors."""
 
     def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
         """Returns the states that are not split into pieces, such as counters. They are equal in all processes of the site."""

@@ -144,7 +144,7 @@ class CheckpointParts:
             return
         live = {name: each for name, each in self.weights.pieces().items() if name in own or not name.startswith(SERVER_ERROR)}
         restore_states(strategy, own, lambda: live, OTHER_STRATEGY)
-        self.weights.take_server_errors(saved)
+        self.weights.take_pieces(live, saved)
 
     def _read_model(self, parts: Sequence[Part]) -> None:
         live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()

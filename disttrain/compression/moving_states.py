@@ -1,0 +1,106 @@
+"""Moves the states of error feedback from one layout into another, entry by entry.
+
+A checkpoint of an earlier release, or of another compressor, has its states in other stacks than the resumed run. They are
+restored as they were saved, and moved before the first step. A process then owns other entries than before, so this
+communicates: inside each group, and between the groups for the server errors. All processes must take part.
+
+An error in four bits is rounded once more. The limits of `spikes.py` belong to whole stacks, and begin anew.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.compact_error import COMPACT_KINDS, COMPACT_SERVER_ERROR, add_error_, store_error_
+from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.grouped_mean import GroupedMean
+from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.stacks import MessagePlan, Stack, Stacking
+from disttrain.core.parameters import Unit
+from disttrain.worlds.part_owners import PartOwners
+
+SERVERS_KINDS = (SERVER_ERROR, COMPACT_SERVER_ERROR)
+
+
+class LaidOutStates(NamedTuple):
+    """The ``means`` that have the states of this process's parts of a ``plan``, by local rank."""
+
+    plan: MessagePlan
+    means: Mapping[int, CompressedMean]
+    units: Mapping[str, Unit]
+    owners: PartOwners
+
+    @classmethod
+    def of(cls, mean: CompressedMean | GroupedMean, owners: PartOwners) -> "LaidOutStates":
+        if isinstance(mean, GroupedMean):
+            return cls(mean.stacking, mean.means, {unit.name: unit for unit in mean.stacking.part_layout.units}, owners)
+        each_alone = Stacking(mean.layout, lambda _: None, num_parts=1, num_servers=1)
+        return cls(each_alone, {0: mean}, {unit.name: unit for unit in mean.layout.units}, owners)
+
+    def offload(self) -> None:
+        """Moves the states to the CPU, so that a GPU never holds both layouts."""
+        for mean in self.means.values():
+            mean.memory.offload()
+
+    def read(self, stack: Stack, kind: str, device: torch.device) -> Tensor:
+        """Returns a whole stack's state as floats ``[rows, entries]``."""
+        own = torch.stack([self._read_part(stack, kind, place, device) for place in self.means], dim=1)
+        parts = own if len(self.means) == self.plan.num_parts else self.owners.inside[0].gather(own[:, 0])
+        return self.plan.parts(stack).join(parts)
+
+    def _read_part(self, stack: Stack, kind: str, place: int, device: torch.device) -> Tensor:
+        mean = self.means[place]
+        unit = self.units[stack.name]
+        slices = mean.compressor.parts(unit.shape, self.owners.number)
+        held = slices if kind in SERVERS_KINDS else unit
+        state = mean.memory.of(unit)[kind].to(device)
+        if kind in COMPACT_KINDS:
+            stored = state
+            state = stored.new_zeros(len(stored), held.numel, dtype=mean.dtype)
+            add_error_(state, stored, held.shape, compressor=mean.compressor)
+        return slices.join(self.owners.across[place].gather(state)) if kind in SERVERS_KINDS else state
+
+    def write(self, stack: Stack, kind: str, whole: Tensor) -> None:
+        """The reverse of :meth:`read`."""
+        unit = self.units[stack.name]
+        parts = self.plan.parts(stack).cut(whole)
+        for place, mean in self.means.items():
+            state = parts[:, place]
+            shape = unit.shape
+            if kind in SERVERS_KINDS:
+                slices = mean.compressor.parts(shape, self.owners.number)
+                state = slices.cut(state[0]).narrow(0, mean.world.rank, len(mean.world.ids))
+                shape = slices.shape
+            if kind in COMPACT_KINDS:
+                store_error_(mean.memory.of(unit)[kind], state, shape, mean.compressor)
+            else:
+                mean.memory.of(unit)[kind].copy_(state)
+
+
+def move_states(old: LaidOutStates, new: LaidOutStates, device: torch.device) -> None:
+    first = next(iter(old.means.values()))
+    for mean in new.means.values():
+        mean.exchanges.copy_(first.exchanges)
+    for kind in sorted(first.memory.now.keys() & next(iter(new.means.values())).memory.now.keys()):
+        _move(kind, old, new, device)
+
+
+def _move(kind: str, old: LaidOutStates, new: LaidOutStates, device: torch.device) -> None:
+    """Reads an old stack when a new one first needs it, and keeps a parameter's state on the CPU only until it is written."""
+    unread = {stack.name: stack for stack in old.plan.stacks}
+    uses = Counter(segment.unit.name for stack in new.plan.stacks for segment in stack.segments)
+    states: dict[str, Tensor] = {}
+    for stack in new.plan.stacks:
+        names = Counter(segment.unit.name for segment in stack.segments)
+        needed = [each for each in unread.values() if any(segment.unit.name in names for segment in each.segments)]
+        for source in needed:
+            whole = old.read(unread.pop(source.name), kind, device).cpu()
+            for segment in source.segments:
+                states.setdefault(segment.unit.name, whole.new_empty(len(whole), segment.unit.numel))
+            source.write(states, whole)
+        new.write(stack, kind, stack.read(states).to(device))
+        uses -= names
+        states = {name: state for name, state in states.items() if name in uses}

@@ -1,0 +1,56 @@
+"""Averages compressed gradients without a copy of them, for a process that keeps no state and sends all that it has.
+
+That is ``quantized`` in four bits, for a worker without a group or for FSDP's shards. A message is encoded straight from the
+gradients, and the mean is decoded straight into them. The result has the bits that the general way of `grouped_mean.py` gives.
+
+With few workers, each gathers all payloads. With more, each is the *server* of one slice of the message: it averages the
+workers' payloads of that slice, and all gather these means, compressed again.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Compressor
+from disttrain.compression.by_parts import Gradients, MessagePipeline
+from disttrain.compression.stacks import MessagePlan, Stack
+from disttrain.worlds.part_owners import joined
+from disttrain.worlds.world import InFlight, Lane
+
+
+class MeanInPlace(MessagePipeline):
+    """Sends the messages of a ``plan`` on a ``lane``. ``finite`` gets a flag for each stack's latest exchange."""
+
+    def __init__(
+        self, lane: Lane, plan: MessagePlan, compressor: Compressor, has_two_phases: bool, finite: dict[str, Tensor]
+    ) -> None:
+        super().__init__(plan)
+        self._lane = lane
+        self._has_two_phases = has_two_phases
+        self._num_slices = lane.size if has_two_phases else 1
+        self._finite = finite
+        self._coders = {stack.name: compressor.for_shape(stack.shape) for stack in plan.stacks}
+
+    def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
+        payloads = [stack.encode(gradients, self._coders[stack.name], self._num_slices) for stack in message]
+        return {0: self._lane.start_beside(self._across, message, payloads)}
+
+    def _across(self, message: Sequence[Stack], payloads: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Exchanges each stack's ``payloads [L, slices, bytes]``. Returns those of its mean, ``[slices, senders, bytes]``."""
+        sizes = [payload.shape[-1] for payload in payloads]
+        if not self._has_two_phases:
+            return self._lane.gather(joined(payloads)[:, 0]).split(sizes, dim=-1)
+        received = self._lane.transpose(joined(payloads)).split(sizes, dim=-1)
+        means = [self._as_server(stack, own) for stack, own in zip(message, received, strict=True)]
+        return self._lane.gather(joined(means)).transpose(0, 1).split(sizes, dim=-1)
+
+    def _as_server(self, stack: Stack, received: Tensor) -> Tensor:
+        """Only this server adds these payloads, so the order of the sum cannot make the workers differ."""
+        coder = self._coders[stack.name]
+        return coder.encode(coder.decode_mean(received, stack.numel // self._num_slices, torch.float32, in_any_order=True))
+
+    def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
+        for stack, payloads in zip(message, results[0], strict=True):
+            stack.write_mean(gradients, self._coders[stack.name], payloads)
+            self._finite[stack.name] = payloads[..., 0].view(torch.bool).all()  # the headers

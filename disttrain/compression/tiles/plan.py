@@ -1,0 +1,119 @@
+"""Divides a model's gradients into a few messages of tiles, once in a run.
+
+The plan follows from the parameters' shapes and the numbers of processes alone, so neither DDP's buckets nor the device can
+change a result. Saved states are laid out by it: a change to it, or to `shapes.py`, changes the format of checkpoints.
+
+Biases and norms are too small for scales. They travel in 16 bits with the last message, and so do the few entries at a matrix's
+end that fill no row of a tile.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from disttrain.compression.base import ceil_div
+from disttrain.compression.row_column.geometry import ROW_OF_A_VECTOR, TILE_HEIGHTS, TILE_WIDTHS, columns_for
+from disttrain.compression.row_column.scattered import MOST_TENSORS, ROW_BITS
+from disttrain.compression.stacks import MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, MessagePlan, Segment, Stack
+from disttrain.compression.tiles.shapes import Matrix, tile_shape_for
+from disttrain.compression.tiles.stack import TileStack
+from disttrain.core.parameters import Layout, Unit
+from disttrain.worlds.parts import as_matrix
+
+FEW_MESSAGES = 7
+SMALL_MESSAGE = 2**24
+"""A small model's step is too short for the launches of many messages. It has so few, while they have at most these entries."""
+LEAST_ENTRIES = 2**22
+"""The least size that a message aims for."""
+LEAST_FOR_AN_OWNER = 2**17
+"""With fewer entries for each process that gets a part of a message, small tiles or padding would cost many bits."""
+MOST_IN_A_SEGMENT = 2**ROW_BITS * min(TILE_WIDTHS) // 2
+"""A table of rows could address twice as many entries of a parameter."""
+
+
+class Tiling(MessagePlan):
+    """The messages for a process's ``layout``, which has the parameters of the ``whole`` model, or their shards.
+
+    Args:
+        num_parts: the number of processes of a host among which each message is divided.
+        num_servers: the number of hosts among which each of those parts is divided again; 1 without two phases.
+    """
+
+    def __init__(self, layout: Layout, whole: Layout, num_parts: int, num_servers: int, bits: int) -> None:
+        num_owners = num_parts * num_servers
+        columns = {unit.name: _columns_of(unit.shape) for unit in whole.units}
+        matrices = [unit for unit in layout.units if unit.numel and columns[unit.name]]
+        small = [Segment(unit, 0, unit.numel) for unit in layout.units if not columns[unit.name]]
+        size = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
+        messages: list[list[Stack]] = []
+        for segments in _divided(matrices, columns, size):
+            stack, ends = _in_tiles(segments, columns, num_owners, bits)
+            small += ends
+            if stack.segments:
+                messages.append([stack])
+        small = [segment for segment in small if segment.numel]
+        if small:
+            entries = ceil_div(sum(segment.numel for segment in small), num_owners) * num_owners
+            last = messages.pop() if messages else []
+            messages.append([*last, Stack(tuple(small), (entries,))])
+        super().__init__([stack for message in messages for stack in message], messages, num_parts)
+
+
+def message_entries(numel: int, num_parts: int, num_servers: int, is_sharded: bool) -> int:
+    """Returns the size that the messages of a process with ``numel`` entries aim for."""
+    least = max(LEAST_ENTRIES, LEAST_FOR_AN_OWNER * num_parts * num_servers)
+    most = MOST_ENTRIES_OF_SHARDS if is_sharded else MOST_ENTRIES * num_parts
+    wanted = max(numel // MESSAGES_IN_A_STEP, min(numel // FEW_MESSAGES, SMALL_MESSAGE))
+    return min(most, max(least, wanted))
+
+
+def _columns_of(shape: tuple[int, ...]) -> int:
+    """Returns the length of a parameter's rows; 0 if it is too small or too thin to have scales."""
+    if not columns_for(shape):
+        return 0
+    _, columns = as_matrix(shape)
+    return columns if columns > 1 else ROW_OF_A_VECTOR
+
+
+def _divided(units: Sequence[Unit], columns: Mapping[str, int], size: int) -> Iterator[list[Segment]]:
+    """Yields each message's segments. It begins with the last parameter, as backward does, and cuts matrices between bands."""
+    message: list[Segment] = []
+    room = size
+    for unit in reversed(units):
+        band = _band_entries(columns[unit.name], min(size, MOST_IN_A_SEGMENT))
+        start = 0
+        while start < unit.numel:
+            left = unit.numel - start
+            taken = min(room, MOST_IN_A_SEGMENT)
+            taken = left if left <= taken else taken // band * band
+            if taken:
+                message.append(Segment(unit, start, start + taken))
+                start += taken
+                room -= taken
+            if not taken or len(message) == MOST_TENSORS:
+                yield message
+                message = []
+                room = size
+    if message:
+        yield message
+
+
+def _band_entries(columns: int, most: int) -> int:
+    """Returns the distance of the places at which a matrix may be cut: if possible, after the rows of the highest tiles."""
+    sizes = (rows * columns for rows in (*reversed(TILE_HEIGHTS), 1))
+    return next((size for size in sizes if size <= most), most)
+
+
+def _in_tiles(
+    segments: Sequence[Segment], columns: Mapping[str, int], num_owners: int, bits: int
+) -> tuple[TileStack, list[Segment]]:
+    """Returns the tiles of some segments, and the segments' ends that are shorter than a tile's row."""
+    matrices = [Matrix(segment.numel, columns[segment.unit.name]) for segment in segments]
+    tile = tile_shape_for(matrices, num_owners)
+    tiled = []
+    ends = []
+    for segment in segments:
+        border = segment.stop - segment.numel % tile.width
+        ends.append(segment._replace(start=border))
+        if border > segment.start:
+            tiled.append(segment._replace(stop=border))
+    shape = (tile.count_for(matrices, num_owners), *tile)
+    return TileStack(tuple(tiled), shape, tuple(columns[segment.unit.name] for segment in tiled), bits), ends

@@ -1,0 +1,145 @@
+"""The tiles of one message: where their rows lie in the gradients, and how they are read, written, encoded and decoded.
+
+A kernel in C or Triton finds the rows by a table. Plain torch first joins the gradients, and then permutes their chunks.
+Gradients are ``[L, entries]``, by their parameters' names, for the L workers of this process.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import accumulate
+from math import prod
+from types import ModuleType
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from disttrain.compression.row_column import kernels, on_gpu
+from disttrain.compression.row_column.compressor import RowColumn
+from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
+from disttrain.compression.stacks import Segment, Stack, sizes_in_a_range
+from disttrain.compression.tiles.shapes import Indices, Matrix, TileShape
+from disttrain.core.tensors import copy_each_
+from disttrain.worlds.parts import Parts
+
+Gradients = Mapping[str, Tensor]
+
+
+@dataclass(frozen=True)
+class TileStack(Stack):
+    """A stack ``[tiles, height, width]``. Each segment is a whole number of chunks, of a matrix with so many ``columns``."""
+
+    columns: tuple[int, ...]
+    bits: int = field(compare=False)
+    _tables: dict[tuple[str, torch.device], Tensor] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def tile(self) -> TileShape:
+        return TileShape(*self.shape[1:])
+
+    @cached_property
+    def geometry(self) -> Geometry:
+        return Geometry.of_tiles(self.shape[0], *self.tile, self.bits)
+
+    def parts(self, number: int) -> Parts:
+        return Parts.of_blocks(self.shape, number)
+
+    def sizes_in_a_part(self, parts: Parts, place: int) -> list[int]:
+        return sizes_in_a_range([len(chunks) * self.tile.width for _, chunks in self._runs()], place * parts.numel, parts.numel)
+
+    # --- copies ------------------------------------------------------------------------------------------------------
+
+    def read(self, vectors: Gradients) -> Tensor:
+        views = self._views(vectors)
+        backend = _kernels_for(views, self.geometry)
+        if backend is None:
+            joined = self.joined(views)
+            chunks = joined.view(len(joined), -1, self.tile.width)
+            return chunks.index_select(1, self._order(joined.device)).flatten(1)
+        tiles = views[0].new_empty(1, self.numel)
+        backend.copy_rows(self._rows(views), tiles, to_tiles=True)
+        return tiles
+
+    def write(self, vectors: Gradients, stack: Tensor) -> None:
+        views = self._views(vectors)
+        backend = _kernels_for(views, self.geometry)
+        if backend is not None and stack.dtype in (views[0].dtype, torch.float32) and stack.device == views[0].device:
+            backend.copy_rows(self._rows(views), stack.contiguous(), to_tiles=False)
+            return
+        tiles = stack.reshape(len(stack), -1, self.tile.width)
+        chunks = torch.empty_like(tiles).index_copy_(1, self._order(stack.device).long(), tiles)
+        copy_each_(views, self.split(chunks.flatten(1).expand(len(views[0]), -1)))
+
+    # --- payloads ----------------------------------------------------------------------------------------------------
+
+    def encode(self, vectors: Gradients, coder: RowColumn, count: int) -> Tensor:  # type: ignore[override]
+        views = self._views(vectors)
+        geometry = coder.geometry(self.numel // count)
+        backend = _kernels_for(views, geometry)
+        if backend is None:
+            return super().encode(vectors, coder, count)
+        payloads: Tensor = backend.encode_rows(self._rows(views), geometry)
+        return payloads[None]
+
+    def write_mean(self, vectors: Gradients, coder: RowColumn, payloads: Tensor) -> None:  # type: ignore[override]
+        views = self._views(vectors)
+        geometry = coder.geometry(self.numel // len(payloads))
+        backend = _kernels_for(views, geometry)
+        if backend is None:
+            super().write_mean(vectors, coder, payloads)
+        else:
+            backend.decode_rows_(self._rows(views), payloads, geometry)
+
+    # --- the rows' places --------------------------------------------------------------------------------------------
+
+    def _runs(self) -> list[tuple[int, Indices]]:
+        """Returns the tiles' rows as runs of a segment's index and some of its chunks. Whole tiles come first."""
+        pairs = zip(self.segments, self.columns, strict=True)
+        orders = [self.tile.order_of(Matrix(segment.numel, columns)) for segment, columns in pairs]
+        whole, others = zip(*orders, strict=True)
+        return [*enumerate(whole), *enumerate(others)]
+
+    def _order(self, device: torch.device) -> Tensor:
+        """Returns each row's index among the chunks of the joined segments, which the padding follows."""
+        if ("order", device) not in self._tables:
+            starts = list(accumulate((size // self.tile.width for size in self.sizes), initial=0))
+            runs = [chunks + starts[index] for index, chunks in self._runs()]
+            self._keep("order", device, [*runs, np.arange(starts[-2], starts[-1], dtype=np.int32)])
+        return self._tables["order", device]
+
+    def _rows(self, views: Sequence[Tensor]) -> ScatteredRows:
+        device = views[0].device
+        if ("rows", device) not in self._tables:
+            runs = [chunks + (index << ROW_BITS) for index, chunks in self._runs()]
+            self._keep("rows", device, [*runs, np.full(self.sizes[-1] // self.tile.width, NO_ROW, dtype=np.int32)])
+        return ScatteredRows(views, self._tables["rows", device], self.tile.width)
+
+    def _keep(self, name: str, device: torch.device, runs: Sequence[Indices]) -> None:
+        """The copy to a GPU blocks, once in a run. Any stream may read the table afterwards."""
+        table = np.concatenate(runs)
+        assert len(table) == prod(self.shape[:2])
+        self._tables[name, device] = torch.from_numpy(table).to(device)
+
+    def _views(self, vectors: Gradients) -> list[Tensor]:
+        """Kernels check no bounds, so a gradient of another size must not reach them."""
+        views = [segment.of(vectors) for segment in self.segments]
+        for segment, view in zip(self.segments, views, strict=True):
+            _check_size(segment, view)
+        return views
+
+
+def _check_size(segment: Segment, view: Tensor) -> None:
+    if view.shape[1:] != (segment.numel,):
+        raise ValueError(f"the gradient of {segment.unit.name} must have the shape [workers, {segment.unit.numel}]")
+
+
+def _kernels_for(views: Sequence[Tensor], geometry: Geometry) -> ModuleType | None:
+    """Returns the back end whose kernels can use these gradients in place; None for plain torch."""
+    first = views[0]
+    backend = on_gpu if first.is_cuda else kernels
+    if len(first) > 1 or not backend.serve_rows(geometry, first):
+        return None
+    are_alike = all(view.dtype == first.dtype and view.device == first.device and view.is_contiguous() for view in views)
+    return backend if are_alike else None
