@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-medium test-slow test-newest test-oldest same-results lint docs reference bench clean
+.PHONY: quickstart test test-medium test-triton test-slow test-newest test-oldest same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -20,6 +20,11 @@ test: .venv/ready-dev
 
 test-medium: .venv/ready-dev
 	$(BIN)/pytest -m medium $(IN_PARALLEL) tests/$(AREA)
+
+# The GPU's kernels, without a GPU. Triton is no dependency, so it stays outside .venv. `TRITON=3.5.0` tries another version.
+TRITON ?= 3.7.1
+test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
+	TRITON_INTERPRET=1 PYTHONPATH=$(CURDIR)/.venv-triton/$(TRITON) $(BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py
 
 # Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
 test-newest:
@@ -72,5 +77,9 @@ bench: .venv/ready
 	$(BIN)/pip install --quiet --constraint constraints.txt --editable '.[dev]'
 	touch $@
 
+.venv-triton/%/ready: | .venv/ready
+	$(BIN)/pip install --quiet --no-deps --upgrade --target $(@D) triton==$*
+	touch $@
+
 clean:
-	rm -rf .venv .venv-newest .venv-oldest build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-newest .venv-oldest .venv-triton build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -19,6 +19,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import linecache
+import os
 import sys
 import threading
 import weakref
@@ -163,6 +164,7 @@ class FakeCuda(TorchDispatchMode):
 
     def __enter__(self) -> FakeCuda:
         self._patches.enter_context(device_guard(self.device))  # first: if it fails, no patch stays behind for other tests
+        self._patches.enter_context(_without_triton())
         self._patches.enter_context(patch("torch.cuda._lazy_init", lambda: None))
         self._patches.enter_context(patch("torch.cuda.get_device_capability", lambda device=None: self.capability))
         name = NAMES.get(self.capability, "a GPU")
@@ -298,6 +300,19 @@ class FakeCuda(TorchDispatchMode):
             plain = [each for each in (args[0], *args[2:3]) if isinstance(each, Tensor) and not isinstance(each, CudaTensor)]
         if any(each.ndim for each in plain) or any(isinstance(each, torch.Generator) for each in flat):  # numbers may be mixed
             raise RuntimeError(f"{name} mixes devices, cuda:0 and cpu, in {' '.join(_place())}")
+
+
+@contextmanager
+def _without_triton() -> Iterator[None]:
+    """Switches the fused kernels off, because a Triton that this machine has would look for a real GPU."""
+    before = os.environ.get("DISTTRAIN_TRITON")
+    os.environ["DISTTRAIN_TRITON"] = "0"
+    try:
+        yield
+    finally:
+        os.environ.pop("DISTTRAIN_TRITON", None)
+        if before is not None:
+            os.environ["DISTTRAIN_TRITON"] = before
 
 
 @contextmanager

@@ -287,8 +287,7 @@ def test_a_coordinator_averages_payloads_by_their_shapes():
     assert (found - expected).norm() < 0.15 * expected.norm()
 
 
-def test_on_a_gpu_the_host_never_waits_and_a_stack_takes_the_launches_of_one_matrix(monkeypatch):
-    monkeypatch.setattr(in_torch, "should_compile", lambda _: False)
+def test_on_a_gpu_the_host_never_waits_and_a_stack_takes_the_launches_of_one_matrix():
     compressor, launches = RowColumn().for_shape((256, 64)), []
     for count in (1, 6):
         with FakeCuda() as gpu:
@@ -300,16 +299,3 @@ def test_on_a_gpu_the_host_never_waits_and_a_stack_takes_the_launches_of_one_mat
         assert not gpu.waits
         launches.append(gpu.kernels.total())
     assert launches[1] <= launches[0] + 2 <= 100
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("bits", [2, 3])
-def test_compiled_functions_decode_to_the_same_bits(monkeypatch, bits):
-    compressor, x = RowColumn(bits=bits).for_shape((300, 44)), pruned(gaussian(2, 300 * 44)).float()
-    with computed_by("torch"):
-        with patch.object(in_torch, "should_compile", lambda _: True):
-            payload = compressor.encode(x)
-            y = compressor.decode(payload, x.shape[-1])
-        assert not in_torch._failed
-        assert torch.equal(y, compressor.decode(payload, x.shape[-1]))
-        assert (y != decoded(compressor, x)).float().mean() < 0.01

@@ -1,4 +1,4 @@
-"""An exchange of ``row_column`` on a fake GPU, uncompiled: its means, and what it launches, reads, writes and allocates."""
+"""An exchange of ``row_column`` on a fake GPU, in plain torch: its means, and what it launches, reads, writes and allocates."""
 
 import math
 
@@ -8,16 +8,10 @@ from torch.utils._pytree import tree_leaves
 
 from disttrain.compression import EF14, EControl, RowColumn, vector_passes
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.row_column import in_torch
 from disttrain.core.parameters import lay_out
 from disttrain.tools.planning.prediction import EventRecordingWorld
 from tests.compression.vectors import gaussian
 from tests.fake_cuda import CudaTensor, FakeCuda
-
-
-@pytest.fixture(autouse=True)
-def uncompiled(monkeypatch):
-    monkeypatch.setattr(in_torch, "should_compile", lambda _: False)
 
 
 class CountingBytes(FakeCuda):

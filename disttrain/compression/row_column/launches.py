@@ -1,6 +1,6 @@
 """Launches the kernels of `triton_kernels.py` on the current stream. Callers ask `on_gpu.py` first whether they may.
 
-The host never waits for the GPU here. The kernels check no bounds, so these functions check the sizes.
+The host never waits for the GPU here. The kernels check no bounds, so ``serve`` and these functions check the sizes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -46,16 +46,14 @@ def run(launch: Launch) -> None:
     kernel = getattr(triton_kernels, launch.kernel)
     values = {name: address_list(each) if isinstance(each, ScatteredRows) else each for name, each in launch.arguments.items()}
     numbers = {name: each.data_ptr() if isinstance(each, Tensor) else each for name, each in values.items()}
-    with torch.cuda.device(launch.device if launch.device.type == "cuda" else -1):  # Triton launches on the current device
+    with torch.cuda.device(launch.device):  # Triton launches on the current device
         kernel[(launch.num_programs,)](**numbers, **launch.options)
 
 
 def address_list(rows: ScatteredRows) -> Tensor:
-    """Returns the addresses of the rows' tensors on their device. A CPU is the device of Triton's interpreter."""
+    """Returns the addresses of the rows' tensors on their device. They are uploaded only if they are new."""
     addresses = tuple(tensor.data_ptr() for tensor in rows.tensors)
     device = rows.table.device
-    if device.type != "cuda":
-        return torch.tensor(addresses, dtype=torch.int64, device=device)
     return _uploaded(addresses, device, torch.cuda.current_stream(device))
 
 
@@ -106,8 +104,11 @@ def decode_rows_(rows: ScatteredRows, payloads: Tensor, geometry: Geometry) -> N
 def copy_rows(rows: ScatteredRows, tiles: Tensor, to_tiles: bool) -> None:
     """Copies the rows to contiguous ``tiles``, or back. Those have the rows' dtype or float32."""
     num_rows = rows.table.numel()
-    assert rows.table.is_contiguous() and num_rows % BLOCK_ROWS == 0
-    assert tiles.is_contiguous() and tiles.numel() == num_rows * rows.width and tiles.device == rows.table.device
+    assert rows.table.is_contiguous()
+    assert num_rows % BLOCK_ROWS == 0
+    assert tiles.is_contiguous()
+    assert tiles.numel() == num_rows * rows.width
+    assert tiles.device == rows.table.device
     scattered = (rows, rows.table, DTYPES[rows.tensors[0].dtype])
     contiguous = (tiles, 0, DTYPES[tiles.dtype])
     names = ("source", "source_table", "SOURCE_DTYPE", "target", "target_table", "TARGET_DTYPE")
@@ -128,7 +129,8 @@ def _encode(count: int, geometry: Geometry, rule: Recurrence, like: Tensor, tens
 
 def _decode(count: int, geometry: Geometry, weight: float, clears: bool, like: Tensor, tensors: dict[str, Any]) -> None:
     payloads = tensors["payloads"]
-    assert payloads.dtype == torch.uint8 and payloads.device == like.device
+    assert payloads.dtype == torch.uint8
+    assert payloads.device == like.device
     arguments = {**tensors, **_shape_arguments(geometry, like), "weight": float(weight), "clears": int(clears)}
     arguments["sender_stride"] = payloads.stride(-2)
     arguments["num_senders"] = payloads.shape[-2]
@@ -149,7 +151,9 @@ def _new_payloads(leading: Sequence[int], geometry: Geometry, device: torch.devi
 
 def _num_vectors(rows: ScatteredRows, geometry: Geometry) -> int:
     count, rest = divmod(rows.table.numel(), geometry.bands * geometry.height)
-    assert rest == 0 and rows.width == geometry.columns and rows.table.is_contiguous()
+    assert rest == 0
+    assert rows.width == geometry.columns
+    assert rows.table.is_contiguous()
     return count
 
 

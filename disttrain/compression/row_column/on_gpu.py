@@ -1,6 +1,6 @@
 """Codes tiles on a GPU with Triton's kernels. They are optional, and decode to the same bits as `in_torch.py` and `kernels.py`.
 
-A run calls :func:`prepare` at its start. From then on, :func:`serve` and :func:`serve_rows` are true for the tiles that have passed
+A run calls :func:`prepare` at its start. From then on, :func:`serve` and :func:`serve_rows` are true for tiles that have passed
 `start_check.py` on that GPU, and the five functions of `launches.py` may be called for them. This file needs no Triton.
 """
 
@@ -21,8 +21,6 @@ from disttrain.worlds.coding_time import compiling
 __all__ = ["add_decoded_", "copy_rows", "decode_rows_", "encode", "encode_rows", "prepare", "serve", "serve_rows"]
 
 SWITCH = "DISTTRAIN_TRITON"
-DEVICE_TYPE = "cuda"
-"""The devices on which the kernels run. AMD's GPUs have this name too."""
 
 Variant = tuple[torch.device, torch.dtype, int, int, int]
 _passed: dict[Variant, set[frozenset[str]]] = {}
@@ -34,9 +32,9 @@ _in_plain_torch: set[torch.device] = set()
 def prepare(device: torch.device, geometries: Iterable[Geometry], dtype: torch.dtype, state_kinds: Iterable[str] = ()) -> None:
     """Compiles and checks the kernels for such tiles, of gradients in ``dtype`` and of float32, unless that has been done."""
     tiles = [geometry for geometry in geometries if geometry.has_tiles]
-    if device.type != DEVICE_TYPE or not tiles:
+    if device.type != "cuda" or not tiles:  # AMD's GPUs have this name too
         return
-    if device.type == "cuda" and device.index is None:
+    if device.index is None:
         device = torch.device("cuda", torch.cuda.current_device())
     if device in _in_plain_torch:
         return
@@ -76,7 +74,8 @@ def serve(geometry: Geometry, x: Tensor, *written: Tensor) -> bool:
     """Whether the kernels can take vectors ``x [..., d]``, and use the ``written`` tensors in place."""
     if not serve_rows(geometry, x) or x.shape[-1] != geometry.bands * geometry.band_entries:
         return False
-    return all((each.shape, each.device, each.dtype, each.stride(-1)) == (x.shape, x.device, torch.float32, 1) for each in written)
+    plain = (x.shape, x.device, torch.float32, 1)
+    return all((each.shape, each.device, each.dtype, each.stride(-1)) == plain for each in written)
 
 
 def serve_rows(geometry: Geometry, like: Tensor) -> bool:

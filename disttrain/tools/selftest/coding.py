@@ -1,53 +1,77 @@
-"""Checks that a device decodes gradients to the CPU's bits, and times their coding with and without ``torch.compile``."""
+"""Checks that a device decodes gradients to the CPU's bits, and times their coding in plain torch and with Triton's kernels."""
 
 import time
-from collections.abc import Callable
-from functools import partial
+from types import ModuleType
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import Recurrence
-from disttrain.compression.row_column import bands, in_torch
-from disttrain.compression.row_column.compiling import Function, compiled
-from disttrain.compression.row_column.geometry import BAND_ROWS
+from disttrain.compression.row_column import in_torch, on_gpu
+from disttrain.compression.row_column.bands import SPACING
+from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
+from disttrain.compression.row_column.kernels import STATES
+from disttrain.compression.row_column.launches import DTYPES
+from disttrain.compression.row_column.start_check import KernelMismatch, check_kernels
 from disttrain.tools.selftest.problem import Mismatch
 
-BANDS, COLUMNS, BITS, TURNS = {"cuda": 32, "cpu": 2}, 2048, 2, 3
-
-
-def _step(encode: Function, decode: Function, g: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    payload, *_ = encode(g, g, None, Recurrence(0.9, 0.9), BITS, dtype)
-    return payload, torch.mul(*decode(payload, BAND_ROWS, COLUMNS, BITS, dtype))
-
-
-def _seconds(act: Callable[[], object], g: Tensor) -> float:
-    """Returns the least time of a few calls. Reading an entry waits for the GPU."""
-    times = []
-    for _ in range(TURNS):
-        start = time.perf_counter()
-        act()
-        g.flatten()[0].item()
-        times.append(time.perf_counter() - start)
-    return min(times)
-
-
-def _checked(name: str, encode: Function, decode: Function, g: Tensor, dtype: torch.dtype) -> str:
-    payload, decoded = _step(encode, decode, g, dtype)
-    on_the_cpu = torch.mul(*bands.decode(payload.cpu(), BAND_ROWS, COLUMNS, BITS, torch.float32))
-    if not torch.equal(decoded.cpu(), on_the_cpu):
-        raise Mismatch(f"{name}, this device decodes to other bits than the CPU, so the workers' models would drift apart")
-    seconds = _seconds(partial(_step, encode, decode, g, dtype), g)
-    return f"{1e12 * seconds / g.numel():,.0f} ms {name}"
+TILE = Geometry.of_tiles(1, max(TILE_HEIGHTS), max(TILE_WIDTHS), bits=4)
+TIMED_TILES = {"cuda": 256, "cpu": 16}
+"""On a GPU, that is about one of DDP's buckets."""
+TURNS = 3
 
 
 def check_coding(device: torch.device) -> str:
-    g = torch.randn(BANDS[device.type], BAND_ROWS, COLUMNS, generator=torch.Generator().manual_seed(0)).to(device)
-    functions = bands.encode_with_feedback, bands.decode
-    plain, fused = _checked("without torch.compile", *functions, g, in_torch.dtype_of_temporaries(g)), "only a GPU compiles"
-    if device.type == "cuda":
+    _check_decoding(in_torch, "in plain torch", device)
+    plain = f"a billion gradients in {TILE.bits} bits take {_time_of_a_billion(in_torch, device)} in plain torch"
+    reason = on_gpu.why_unavailable() if device.type == "cuda" else "they need a GPU"
+    reason = reason or _why_kernels_do_not_run(device)
+    if reason:
+        return f"{plain}; no fused kernels: {reason}"
+    _check_decoding(on_gpu, "with Triton's kernels", device)
+    return f"{plain}, and {_time_of_a_billion(on_gpu, device)} with Triton's kernels"
+
+
+def _why_kernels_do_not_run(device: torch.device) -> str | None:
+    """Checks every number of bits, and every dtype. Kernels that run and are wrong raise, because that is worth a report."""
+    cases = [(bits, torch.float32) for bits in SPACING if bits != TILE.bits] + [(TILE.bits, dtype) for dtype in DTYPES]
+    for bits, dtype in cases:
         try:
-            fused = _checked("with it", compiled(functions[0]), compiled(functions[1]), g, torch.float32)
-        except torch._dynamo.exc.TorchDynamoException as error:  # runs then code without it, too
-            fused = f"it does not work here ({type(error).__name__})"
-    return f"a billion gradients in 2 bits take {plain}; {fused}"
+            check_kernels(device, TILE._replace(bits=bits), dtype, STATES)
+        except KernelMismatch as error:
+            raise Mismatch(f"with Triton's kernels for {bits} bits of {dtype}, {error}; such runs take plain torch") from error
+        except Exception as error:  # as at a run's start, which then takes plain torch
+            return f"Triton does not work here ({on_gpu.summary_of(error)})"
+    return None
+
+
+def _check_decoding(backend: ModuleType, name: str, device: torch.device) -> None:
+    g = _gradients(TILE, device)
+    for bits in SPACING:
+        geometry = TILE._replace(bits=bits)
+        payloads = backend.encode(g, geometry, Recurrence(), {}, {})
+        if not torch.equal(_decoded(backend, payloads, geometry).cpu(), _decoded(in_torch, payloads.cpu(), geometry)):
+            raise Mismatch(f"{name}, this device decodes to other bits than the CPU, so the workers' models would drift apart")
+
+
+def _time_of_a_billion(backend: ModuleType, device: torch.device) -> str:
+    """Returns the least time of a few turns of coding and decoding. Reading an entry waits for the GPU."""
+    geometry = TILE._replace(bands=TIMED_TILES[device.type])
+    g = _gradients(geometry, device)
+    times = []
+    for _ in range(TURNS):
+        start = time.perf_counter()
+        payloads = backend.encode(g, geometry, Recurrence(), {}, {})
+        _decoded(backend, payloads, geometry)[0].item()
+        times.append(time.perf_counter() - start)
+    return f"{1e12 * min(times) / g.numel():,.0f} ms"
+
+
+def _gradients(geometry: Geometry, device: torch.device) -> Tensor:
+    return torch.randn(1, geometry.bands * geometry.band_entries, generator=torch.Generator().manual_seed(0)).to(device)
+
+
+def _decoded(backend: ModuleType, payloads: Tensor, geometry: Geometry) -> Tensor:
+    decoded = payloads.new_zeros(geometry.bands * geometry.band_entries, dtype=torch.float32)
+    backend.add_decoded_(decoded, payloads, [1.0], geometry)
+    return decoded

@@ -89,6 +89,7 @@ def new_parser() -> argparse.ArgumentParser:
     add("--micro-batches", type=int, default=1)
     add("--scaler", action="store_true", help="gives the loop a GradScaler")
     add("--clips", action="store_true", help="lets the loop clip its gradients")
+    add("--kernels", action="store_true", help="codes with the fused kernels of a host that has Triton; default: in plain torch")
     add("--find-unused-parameters", action="store_true")
     add("--bucket-cap-mb", type=float, help="of the script's DDP")
     add("--product-builds-ddp", action="store_true", help="as under a config; by default the script builds it, and attaches")

@@ -34,6 +34,7 @@ class Case:
         launch_order: whether nccl's kernels start in the order of their launches; None: if the product has set
             ``NCCL_LAUNCH_ORDER_IMPLICIT``.
         steps: all steps of the training, of which the last is reported; None for the fewest that make it a steady one.
+        kernels: whether the host has Triton, so that the product codes tiles with its fused kernels.
         card: the GPU, by its name in ``CARDS``.
         pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for the card's own.
     """
@@ -57,6 +58,7 @@ class Case:
     steps: int | None = None
     pcie: float | None = None
     card: str = "H100"
+    kernels: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:

@@ -7,14 +7,26 @@
 - `groups.py` has the process groups and their communicators.
 - `routes.py` knows which bytes leave a host, and `peers.py` what the absent workers say.
 - `relay.py` stands in for the followers of a sharded host whose messages pass through its leader.
+- `fused.py` stands in for Triton.
 - `recorder.py` writes the trace.
 """
 
-from simulations.benchmarks.gpu_step.machine import cuda, devices, dispatch, futures, groups, peers, relay, tensors, threads
+from simulations.benchmarks.gpu_step.machine import (
+    cuda,
+    devices,
+    dispatch,
+    fused,
+    futures,
+    groups,
+    peers,
+    relay,
+    tensors,
+    threads,
+)
 from simulations.benchmarks.gpu_step.machine.routes import Cluster
 
 
-def install(cluster: Cluster) -> None:
+def install(cluster: Cluster, has_triton: bool = False) -> None:
     """Turns this process into the cluster's first worker, for good."""
     tensors.install()
     devices.install()
@@ -24,4 +36,5 @@ def install(cluster: Cluster) -> None:
     peers.install(cluster)
     groups.install(cluster)
     relay.install()
+    fused.install(has_triton)
     dispatch.install()
