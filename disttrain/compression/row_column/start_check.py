@@ -64,11 +64,11 @@ def _check_encoding(g: Tensor, geometry: Geometry, kinds: Collection[str]) -> Te
 
     error = old.get("error", 0.0)
     x = g.float() - old.get("estimate", 0.0) + RULE.fed_back * error
+    if sent[x == 0].any():
+        raise KernelMismatch("encoding does not keep zeros")
     sent_by_torch = _mean(in_torch.encode(x, geometry, Recurrence(), {}, {})[:, None], geometry)
     if not _relative_error(sent, x, geometry) <= MOST_ERROR_RATIO * _relative_error(sent_by_torch, x, geometry):
         raise KernelMismatch("encoding is less accurate than in torch")
-    if sent[x == 0].any():
-        raise KernelMismatch("encoding does not keep zeros")
     if "error" in old:
         _require_equal(states["error"], x - sent + (RULE.kept - RULE.fed_back) * error, "the new error")
     if "estimate" in old:
