@@ -1,13 +1,52 @@
-"""Stacks of a size that suits the models of tests."""
+"""Stacks of a size that suits the models of tests, and simulated strategies that have them."""
 
 from contextlib import contextmanager
 from unittest.mock import patch
 
+import torch
+
 from disttrain.compression import stacks
+from disttrain.compression.grouped_mean import Packing
+from disttrain.compression.tiles import plan
+from disttrain.core.parameters import lay_out
+from disttrain.worlds import StackedWorld
+
+SHAPES = [(300, 64), (64,), (40, 64), (9, 64), (48, 8), (2, 40), (16, 3, 3, 3), (7,), (0, 64), (33, 96), (40, 64), (64,)]
 
 
 @contextmanager
 def small_stacks(entries=2**11):
     """Lets a small model have several stacks of a width, and parameters that fill several."""
-    with patch.multiple(stacks, LEAST_ENTRIES=entries, LEAST_FOR_A_SERVER=1):
+    of_tiles = patch.multiple(plan, LEAST_ENTRIES=entries, LEAST_FOR_AN_OWNER=1)
+    with of_tiles, patch.multiple(stacks, LEAST_ENTRIES=entries, LEAST_FOR_A_SERVER=1):
         yield
+
+
+def without_tiles():
+    """Lets fixed workers compress as they did up to 0.4.0, and as those of a hub or a relay still do."""
+    return patch("disttrain.strategies.compressed.packing_for", lambda _: Packing.BY_WIDTH)
+
+
+def layout_of(shapes):
+    return lay_out([(f"p{number}", torch.empty(shape, device="meta")) for number, shape in enumerate(shapes)])
+
+
+def begun(config, shapes, workers, entries=2**11):
+    layout, strategy = layout_of(shapes), config.build()
+    with small_stacks(entries):
+        strategy.begin(torch.zeros(workers, layout.d), layout, StackedWorld(workers, debug=True))
+    return strategy
+
+
+def drawn(strategy, seed):
+    return torch.randn(strategy.x.shape, generator=torch.Generator().manual_seed(seed))
+
+
+def mean_of(strategy, gradients, portions=None):
+    """Reduces in place, and returns the one mean."""
+    gradients = gradients.clone()
+    for units in portions or [strategy.layout.units]:
+        strategy.reduce_in_place(units, [unit.flat(gradients) for unit in units])
+    assert strategy.before_step()
+    assert torch.equal(gradients, gradients[:1].expand_as(gradients))
+    return gradients[0]

@@ -7,38 +7,10 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import EF14, EControl, Identity, Int8, RowColumn
 from disttrain.compression.grouped_mean import group_wire_bytes, stacking_for, whole_states
 from disttrain.compression.row_column.geometry import Geometry
-from disttrain.core.parameters import lay_out
 from disttrain.strategies import CompressedConfig, DDPCastConfig, EControlConfig
-from disttrain.worlds import StackedWorld
-from tests.compression.small_stacks import small_stacks
+from tests.compression.small_stacks import SHAPES, begun, drawn, layout_of, mean_of, small_stacks
 
-SHAPES = [(300, 64), (64,), (40, 64), (9, 64), (48, 8), (2, 40), (16, 3, 3, 3), (7,), (0, 64), (33, 96), (40, 64), (64,)]
 shapes = st.lists(st.sampled_from(SHAPES), min_size=1, max_size=8)
-
-
-def layout_of(shapes):
-    return lay_out([(f"p{number}", torch.empty(shape, device="meta")) for number, shape in enumerate(shapes)])
-
-
-def begun(config, shapes, workers):
-    layout, strategy = layout_of(shapes), config.build()
-    with small_stacks():
-        strategy.begin(torch.zeros(workers, layout.d), layout, StackedWorld(workers, debug=True))
-    return strategy
-
-
-def drawn(strategy, seed):
-    return torch.randn(strategy.x.shape, generator=torch.Generator().manual_seed(seed))
-
-
-def mean_of(strategy, gradients, portions=None):
-    """Reduces in place, and returns the one mean."""
-    gradients = gradients.clone()
-    for units in portions or [strategy.layout.units]:
-        strategy.reduce_in_place(units, [unit.flat(gradients) for unit in units])
-    assert strategy.before_step()
-    assert torch.equal(gradients, gradients[:1].expand_as(gradients))
-    return gradients[0]
 
 
 def joined_states(strategy):
@@ -92,7 +64,12 @@ def test_only_row_column_joins_parameters():
     assert len(stacking_for(EControlConfig(), layout, layout, 2, 1).stacks) == 5
 
 
-CONFIGS = [EControlConfig(group_size=2), CompressedConfig(compressor=Int8(), group_size=2), DDPCastConfig(group_size=2)]
+CONFIGS = [
+    EControlConfig(),
+    EControlConfig(group_size=2),
+    CompressedConfig(compressor=Int8(), group_size=2),
+    DDPCastConfig(group_size=2),
+]
 
 
 @settings(max_examples=16, deadline=None)

@@ -31,7 +31,14 @@ typedef float *const *Tensors; /* unless this is null, a vector is a table of ro
 static inline int64_t row_bytes(const Geometry *of) { return of->bits * ((of->columns + 7) / 8); }
 static inline int64_t band_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
 static inline int64_t padded(const Geometry *of) { return (of->columns + PADDING - 1) / PADDING * PADDING; }
+static inline Geometry with_columns(const Geometry *of, int64_t n) { return (Geometry){of->bits, of->bands, of->height, n, of->header_bytes}; }
 static inline float centre_of(int bits, int has_zeros) { return ((1 << bits) - 1 - has_zeros) * 0.5f; }
+
+/* Short rows are too short for the vector instructions of a loop of unknown length. In these calls, the compiler sees it. */
+#define WITH_KNOWN_COLUMNS(of, known, call)                                                                   \
+    if (of->columns == SHORTEST_ROW) { const Geometry known = with_columns(of, SHORTEST_ROW); call; }              \
+    else if (of->columns == 2 * SHORTEST_ROW) { const Geometry known = with_columns(of, 2 * SHORTEST_ROW); call; } \
+    else { const Geometry known = *of; call; }
 
 /* Returns how many entries of the row that begins at `start` a vector of d entries has. */
 static inline int64_t length_at(int64_t start, int64_t d, const Geometry *of) {
@@ -117,6 +124,8 @@ static int propose(const Vector *v, int64_t band, int64_t d, const Geometry *of,
         if (v->error) {
             const float *error = v->error + start;
             EACH(j, length) x[j] = g[j] + fed_back * error[j];
+        } else if (g != x && length == of->columns) {
+            EACH(j, of->columns) x[j] = g[j];
         } else if (g != x) {
             EACH(j, length) x[j] = g[j];
         }
@@ -222,7 +231,7 @@ static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const 
 }
 
 /* Codes `count` vectors of d entries. A state that the rule does not have is null. Returns 0 if memory is short. */
-int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule, Tensors tensors) {
+__attribute__((flatten)) int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule, Tensors tensors) {
     const int64_t n = padded(of);
     float *memory = malloc(((of->height + 4) * n + of->height) * sizeof(float));
     if (!memory) return 0;
@@ -231,7 +240,8 @@ int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, 
         .columns = memory, .inverses = memory + n, .levels = memory + 2 * n, .integers = (uint8_t *)(memory + 3 * n),
         .x = memory + 4 * n, .norms = memory + (of->height + 4) * n, .tensors = tensors,
     };
-    for (int64_t number = 0; number < count; number++) encode_vector(vectors + number, d, of, rule, &s);
+    for (int64_t number = 0; number < count; number++)
+        WITH_KNOWN_COLUMNS(of, known, encode_vector(vectors + number, d, &known, rule, &s))
     free(memory);
     return 1;
 }
@@ -245,14 +255,18 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
                      Tensors tensors, float *scratch) {
     const int64_t height = of->height, eighth = (of->columns + 7) / 8, offset = of->header_bytes + band * band_bytes(of);
     uint8_t *integers = (uint8_t *)scratch;
-    float *all_columns = scratch + padded(of);
+    float *short_row = scratch + padded(of); /* stands in for a last row that the vector does not fill */
+    float *all_columns = scratch + 2 * padded(of);
     for (int64_t sender = 0; sender < senders->count; sender++)
         read_columns(all_columns + sender * of->columns, sum->payloads + sender * senders->stride + offset + 2 * height, of->columns);
     for (int64_t row = 0, start = band * height * of->columns; row < height && start < d; row++, start += of->columns) {
         const int64_t length = length_at(start, d, of);
-        float *sums = row_of(sum->out, tensors, band * height + row, of);
-        if (!sums) continue;
-        if (clears) memset(sums, 0, length * sizeof(float));
+        float *out = row_of(sum->out, tensors, band * height + row, of);
+        if (!out) continue;
+        float *sums = length == of->columns ? out : memcpy(short_row, out, length * sizeof(float));
+        if (clears) {
+            EACH(j, of->columns) sums[j] = 0;
+        }
         for (int64_t sender = 0; sender < senders->count; sender++) {
             const uint8_t *payload = sum->payloads + sender * senders->stride, *bytes = payload + offset;
             const Word word = {.bits = (uint32_t)bytes[height + row] << 24 | bytes[row] << 16};
@@ -261,8 +275,9 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
             const float centre = centre_of(of->bits, bytes[row] & 1), *columns = all_columns + sender * of->columns;
             const uint8_t *packed = bytes + 2 * height + of->columns + row * row_bytes(of);
             FOR_FIELDS(of->bits, unpack_field, integers, packed, eighth);
-            EACH(j, length) sums[j] += (integers[j] - centre) * columns[j] * scale * weight;
+            EACH(j, of->columns) sums[j] += (integers[j] - centre) * columns[j] * scale * weight;
         }
+        if (sums != out) memcpy(out, sums, length * sizeof(float));
     }
 }
 
@@ -271,15 +286,11 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
 __attribute__((flatten)) int add_decoded(const Sum *sums, int64_t count, int64_t d, const Geometry *of, int64_t stride,
                                          const float *weights, int64_t num_senders, int64_t clears, Tensors tensors) {
     const Senders senders = {num_senders, stride, weights};
-    float *scratch = malloc((num_senders + 1) * padded(of) * sizeof(float));
+    float *scratch = calloc((num_senders + 2) * padded(of), sizeof(float));
     if (!scratch) return 0;
-    /* LoRA's rows are too short for the vector instructions of a loop of unknown length. In this call, the compiler sees it. */
-    const Geometry of_short_rows = {of->bits, of->bands, of->height, SHORTEST_ROW, of->header_bytes};
     for (int64_t number = 0; number < count; number++)
-        for (int64_t band = 0; band < of->bands; band++) {
-            if (of->columns == SHORTEST_ROW) add_band(sums + number, band, d, &of_short_rows, &senders, clears, tensors, scratch);
-            else add_band(sums + number, band, d, of, &senders, clears, tensors, scratch);
-        }
+        for (int64_t band = 0; band < of->bands; band++)
+            WITH_KNOWN_COLUMNS(of, known, add_band(sums + number, band, d, &known, &senders, clears, tensors, scratch))
     free(scratch);
     return 1;
 }

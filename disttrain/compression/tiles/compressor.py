@@ -1,4 +1,4 @@
-"""``row_column`` for the stacks of `plan.py`. It lets the reducers and the rules of error feedback treat a stack as a parameter."""
+"""``row_column`` for the stacks of `plan.py`. With it, reducers and error feedback treat a stack as a parameter."""
 
 from collections.abc import Sequence
 from functools import cache

@@ -18,13 +18,17 @@ from disttrain.compression.tiles.stack import TileStack
 from disttrain.core.parameters import Layout, Unit
 from disttrain.worlds.parts import as_matrix
 
-FEW_MESSAGES = 7
-SMALL_MESSAGE = 2**24
+FEW_MESSAGES = 6
+SMALL_MESSAGE = 24 * 2**20
 """A small model's step is too short for the launches of many messages. It has so few, while they have at most these entries."""
+FIRST_DIVISOR = 4
+"""The first message is so many times smaller than the others, so that the link begins early in backward."""
 LEAST_ENTRIES = 2**22
-"""The least size that a message aims for."""
+"""Later messages are not divided below this size."""
 LEAST_FOR_AN_OWNER = 2**17
 """With fewer entries for each process that gets a part of a message, small tiles or padding would cost many bits."""
+ALIGNED_ENTRIES = 8
+"""Parts with a multiple of these entries are aligned for nccl, in 16 bits too."""
 MOST_IN_A_SEGMENT = 2**ROW_BITS * min(TILE_WIDTHS) // 2
 """A table of rows could address twice as many entries of a parameter."""
 
@@ -51,17 +55,18 @@ class Tiling(MessagePlan):
                 messages.append([stack])
         small = [segment for segment in small if segment.numel]
         if small:
-            entries = ceil_div(sum(segment.numel for segment in small), num_owners) * num_owners
+            multiple = num_owners * (1 if num_parts == 1 else ALIGNED_ENTRIES)
+            entries = ceil_div(sum(segment.numel for segment in small), multiple) * multiple
             last = messages.pop() if messages else []
             messages.append([*last, Stack(tuple(small), (entries,))])
         super().__init__([stack for message in messages for stack in message], messages, num_parts)
 
 
 def message_entries(numel: int, num_parts: int, num_servers: int, is_sharded: bool) -> int:
-    """Returns the size that the messages of a process with ``numel`` entries aim for."""
+    """Returns the size that the messages of a process with ``numel`` entries hardly exceed."""
     least = max(LEAST_ENTRIES, LEAST_FOR_AN_OWNER * num_parts * num_servers)
     most = MOST_ENTRIES_OF_SHARDS if is_sharded else MOST_ENTRIES * num_parts
-    wanted = max(numel // MESSAGES_IN_A_STEP, min(numel // FEW_MESSAGES, SMALL_MESSAGE))
+    wanted = max(numel // MESSAGES_IN_A_STEP, min(numel // (FEW_MESSAGES - 1), SMALL_MESSAGE))
     return min(most, max(least, wanted))
 
 
@@ -73,25 +78,34 @@ def _columns_of(shape: tuple[int, ...]) -> int:
     return columns if columns > 1 else ROW_OF_A_VECTOR
 
 
-def _divided(units: Sequence[Unit], columns: Mapping[str, int], size: int) -> Iterator[list[Segment]]:
+def _sizes(entries: int, most: int) -> list[int]:
+    """Returns the entries of each message. Their sum may be slightly more than ``entries``."""
+    num_later = max(0, ceil_div(entries - most // FIRST_DIVISOR, most))
+    first = ceil_div(entries, 1 + FIRST_DIVISOR * num_later)
+    return [first] + [FIRST_DIVISOR * first] * num_later
+
+
+def _divided(units: Sequence[Unit], columns: Mapping[str, int], most: int) -> Iterator[list[Segment]]:
     """Yields each message's segments. It begins with the last parameter, as backward does, and cuts matrices between bands."""
+    sizes = iter(_sizes(sum(unit.numel for unit in units), most))
     message: list[Segment] = []
-    room = size
+    room = next(sizes)
     for unit in reversed(units):
-        band = _band_entries(columns[unit.name], min(size, MOST_IN_A_SEGMENT))
+        band = _band_entries(columns[unit.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
         start = 0
         while start < unit.numel:
             left = unit.numel - start
-            taken = min(room, MOST_IN_A_SEGMENT)
-            taken = left if left <= taken else taken // band * band
+            fitting = min(room, MOST_IN_A_SEGMENT)
+            taken = left if left <= fitting else fitting // band * band
             if taken:
                 message.append(Segment(unit, start, start + taken))
                 start += taken
                 room -= taken
-            if not taken or len(message) == MOST_TENSORS:
+            else:
+                room += next(sizes)
+            if message and (not taken or len(message) == MOST_TENSORS):
                 yield message
                 message = []
-                room = size
     if message:
         yield message
 

@@ -16,10 +16,14 @@ from numpy.typing import NDArray
 
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS
 
-BITS_FOR_SHARED_ROWS = 0.4
+BITS_FOR_SHARED_ROWS = 4.0
+BITS_FOR_SHARED_SHORT_ROWS = 0.4
 BITS_FOR_SHARED_COLUMNS = 0.6
-"""How many bits of each entry it is worth that half as many rows, or columns, share a scale. One bit quarters the squared error,
-and blocks without any scales for their columns have four to seven times the error under Adam."""
+"""How many bits of each entry it is worth that half as many rows, or columns, share a scale. Rows may differ a thousandfold, as
+those of rare and frequent tokens do. Short rows, as in an adapter, share their scales in every tile."""
+BITS_OF_A_ROW = 22
+BITS_OF_A_COLUMN = 8
+"""The cost of their scales. A row's has 16 bits, and the rest stands for the time and the table's entry that each row needs."""
 BITS_OF_PADDING = 4
 """The cost of an entry of padding. It is the same for all widths of bits, so that the layout of saved states is too."""
 Indices = NDArray[np.int32]
@@ -68,7 +72,7 @@ def tile_shape_for(matrices: Sequence[Matrix], num_owners: int) -> TileShape:
     weights = {matrix: count * sqrt(matrix.entries) for matrix, count in Counter(matrices).items()}
 
     def cost(tile: TileShape) -> int:
-        scale_bits = 16 / tile.width + 8 / tile.height
+        scale_bits = BITS_OF_A_ROW / tile.width + BITS_OF_A_COLUMN / tile.height
         tile_bits = tile.count_for(matrices, num_owners) * tile.entries * (BITS_OF_PADDING + scale_bits)
         rest_bits = 16 * sum(matrix.entries % tile.width for matrix in matrices)
         sharing = sum(weight * _cost_of_sharing(matrix, tile) for matrix, weight in weights.items()) / sum(weights.values())
@@ -82,7 +86,8 @@ def _cost_of_sharing(matrix: Matrix, tile: TileShape) -> float:
     length = max(1, tile.strips_of(matrix)[1])
     rest = length % tile.height
     of_columns = rest / length * log2(_overlaps(tile.height, rest)) if rest else 0.0
-    return BITS_FOR_SHARED_ROWS * log2(rows_in_a_chunk) + BITS_FOR_SHARED_COLUMNS * of_columns
+    row_bits = BITS_FOR_SHARED_ROWS if matrix.columns >= min(TILE_WIDTHS) else BITS_FOR_SHARED_SHORT_ROWS
+    return row_bits * log2(rows_in_a_chunk) + BITS_FOR_SHARED_COLUMNS * of_columns
 
 
 def _overlaps(window: int, run: int) -> float:

@@ -34,8 +34,7 @@ class GradientJobs:
 
     Args:
         factor: multiplies the gradients before the exchange.
-        is_whole_pass: whether all of the step's gradients come through this object. Only then may the strategy hold some back
-            until a later job.
+        is_whole_pass: whether all of the step's gradients come through this object. If not, none may have a unit.
     """
 
     def __init__(self, strategy: Strategy, lane: Lane, factor: float = 1.0, is_whole_pass: bool = True) -> None:
@@ -88,10 +87,8 @@ class GradientJobs:
             torch._foreach_mul_([row for _, row in rows], self._factor)
         units = [unit for unit, _ in rows if unit is not None]
         known = [row for unit, row in rows if unit is not None]
-        if units and self._is_whole_pass:
+        if units:
             reduce_in_place(self._strategy, units, known)
-        elif units:
-            overwrite(known, self._strategy.reduce(units, known))
         unknown = [row for unit, row in rows if unit is None]
         if unknown:
             mean = self._lane.mean(torch.cat(unknown, dim=1))
