@@ -21,7 +21,7 @@ test: .venv/ready-dev
 test-medium: .venv/ready-dev
 	$(BIN)/pytest -m medium $(IN_PARALLEL) tests/$(AREA)
 
-# The GPU's kernels, without a GPU. Triton is no dependency, so it stays outside .venv. `TRITON=3.5.0` tries another version.
+# The GPU's kernels, without a GPU. Triton is no dependency, so it stays outside .venv. `TRITON=3.9.0` tries another version.
 TRITON ?= 3.7.1
 test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 	TRITON_INTERPRET=1 PYTHONPATH=$(CURDIR)/.venv-triton/$(TRITON) $(BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py
