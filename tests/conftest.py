@@ -4,6 +4,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -71,3 +72,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.multiprocess)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
+
+
+@pytest.fixture(autouse=True)
+def _without_kept_noise():
+    """Keeps the tensors of one test's fake GPU from reaching the next test."""
+    yield
+    if subspace := sys.modules.get("disttrain.optim.subspace"):
+        subspace._kept_noise.cache_clear()

@@ -46,6 +46,8 @@ LEAST_RESIDUAL = 1e-5
 """A residual outside the basis with less than this share of the gradient's norm counts as a rounding error."""
 LEAST_DENOMINATOR = 1e-5
 """The smallest denominator, as a share of the matrix's largest."""
+STACK_BYTES_PER_ENTRY = 30
+"""A step's temporaries for each entry of a stack. Large matrices need up to 25, or 33 with Newton–Schulz in float32."""
 DEFAULT_RANK = 64
 """Smaller matrices, such as adapters, lower this rank without a warning, because the user has not chosen it."""
 
@@ -99,6 +101,7 @@ class COSMOS(OrthogonalMomentum):
     """
 
     config_class: ClassVar[type[MatrixOptimizerConfig]] = COSMOSConfig
+    gpu_stack_entries = 2**26  # a stack takes over 100 launches, whatever its size
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         super().add_param_group(param_group)

@@ -22,6 +22,7 @@ from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import cached_property
 from inspect import Parameter, Signature, signature, unwrap
+from math import prod
 from typing import Any, ClassVar
 
 import torch
@@ -58,8 +59,7 @@ from disttrain.worlds.world import World
 STRUCTURE = {"params", "param_names", "role", "algorithm"}
 """The keys of a parameter group that are not settings."""
 STACK_ENTRIES = 2**22
-"""The maximum number of entries in a stack, unless one parameter has more. A stack needs some 30 bytes for each entry. A larger
-stack saves no time: a single matrix of this size already keeps a GPU busy."""
+"""The maximum number of entries in a stack, unless one parameter has more."""
 State = dict[str, Tensor]
 Group = dict[str, Any]
 
@@ -81,6 +81,8 @@ class MatrixOptimizer(Optimizer):
     normalises_steps: ClassVar[bool] = False
     """Whether even a tiny momentum is scaled up to a full step. If so, a matrix whose gradient is all zeros, like an expert that
     got no token, is kept from moving along its momentum. Its weights and its state still decay, as with AdamW."""
+    gpu_stack_entries: ClassVar[int | None] = None
+    """Replaces ``STACK_ENTRIES`` on a GPU that steps all matrices, for a rule with so many kernels that launches limit it."""
     __signature__: ClassVar[Signature]
     sharding: HostSharding | None = None
     checks_gradients: bool = True
@@ -310,6 +312,7 @@ class MatrixOptimizer(Optimizer):
         gradients = {block: block.gradient for block in stepped}
         for block, direction in self._directions(gradients, groups):
             self._move(groups[block], block, block.part, direction, _decay_factor(groups[block]))
+            del direction  # this view would keep its stack alive while the next one is computed
 
     def _step_fsdp_shards(self, groups: Mapping[MatrixBlock, Group]) -> None:
         """Moves this process's shards. ``_sharded`` brings whole gradients to their owners, and the directions back."""
@@ -330,9 +333,23 @@ class MatrixOptimizer(Optimizer):
         self, gradients: Mapping[MatrixBlock, Tensor], groups: Mapping[MatrixBlock, Group]
     ) -> Iterator[tuple[MatrixBlock, Tensor]]:
         """Yields each block that moves, with its direction. A stack is computed only when it is needed, to save memory."""
-        max_entries = STACK_ENTRIES if self.sharding is None or self.sharding.may_stack else 0  # 0: each block alone
+        max_entries = self._stack_entries(self._device, is_divided=self.sharding is not None or bool(self._sharded))
+        if self.sharding is not None and not self.sharding.may_stack:
+            max_entries = 0  # each block alone
         for stack in stacks_of(gradients.keys(), groups, self.state, max_entries):
             yield from self._directions_of_stack(stack, gradients)
+
+    def _stack_entries(self, device: torch.device, is_divided: bool) -> int:
+        """Returns the limit of a stack. Processes that divide the matrices divide the launches too, and are short of memory."""
+        if self.gpu_stack_entries is not None and device.type == "cuda" and not is_divided:
+            return self.gpu_stack_entries
+        return STACK_ENTRIES
+
+    def largest_stack(self, device: torch.device, is_divided: bool) -> int:
+        """Returns the most entries that a step on ``device`` computes at once, alone or with the matrices divided."""
+        groups = self._groups_by_block()
+        stacks = stacks_of(filter(self._owns, groups), groups, self.state, self._stack_entries(device, is_divided))
+        return max((sum(prod(block.shape) for block in stack.blocks) for stack in stacks), default=0)
 
     def _directions_of_stack(
         self, stack: MatrixStack, gradients: Mapping[MatrixBlock, Tensor]

@@ -3,6 +3,8 @@
 All functions take stacks: any number of leading axes, the matrices in the last two.
 """
 
+from functools import cache
+
 import torch
 from torch import Tensor
 
@@ -55,9 +57,19 @@ def cholesky_qr2(p: Tensor) -> Tensor:
     """
     q = _cholesky_qr(_unit_columns(p.double()), SHIFT * p.shape[-1])
     missing = torch.eye(p.shape[-1], dtype=q.dtype, device=q.device) - q.mT @ q  # about zero for independent columns
-    noise = uniform(torch.arange(p.shape[-1], device=q.device), p.shape[-2]).mT.to(q.dtype).sub_(0.5)
+    draw = _kept_noise if p.shape[-1] <= THIN else _noise
+    noise = draw(p.shape[-2], p.shape[-1], q.device)
     noise = (noise - q @ (q.mT @ noise)) * (12 / p.shape[-2]) ** 0.5  # columns about as long as those of q
     return _cholesky_qr(q + noise @ (missing @ missing)).to(p.dtype)  # squaring `missing` makes its rounding errors vanish
+
+
+def _noise(n: int, r: int, device: torch.device) -> Tensor:
+    """Returns uniform noise ``[n, r]`` around zero, in float64. It is the same in every call."""
+    return uniform(torch.arange(r, device=device), n).mT.double().sub_(0.5)
+
+
+_kept_noise = cache(_noise)
+"""Saves 18 launches in each call. Only thin noise is kept: that of SOAP's square bases would take hundreds of megabytes."""
 
 
 def _unit_columns(p: Tensor) -> Tensor:

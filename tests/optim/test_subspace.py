@@ -177,6 +177,17 @@ def test_steps_with_wide_bases_on_a_gpu_with_slow_float64_have_none(build):
     assert torch.float64 not in gpu.dtypes
 
 
+@pytest.mark.parametrize(("columns", "is_kept"), [(THIN, True), (THIN + 1, False)])
+def test_only_thin_noise_is_kept_and_its_use_does_not_change_it(columns, is_kept):
+    dependent = torch.ones(2 * THIN, columns)
+    with FakeCuda() as gpu:
+        first = cholesky_qr2(dependent.to("cuda")).cpu()
+        gpu.forget()
+        second = cholesky_qr2(dependent.to("cuda")).cpu()
+    assert torch.equal(first, second)
+    assert (gpu.kernels["arange"] == 0) == is_kept
+
+
 def test_adapters_are_not_decomposed_one_by_one_on_a_gpu_with_slow_float64():
     with FakeCuda((8, 9)) as gpu:
         weights = [torch.nn.Parameter(torch.zeros(shape, device="cuda")) for shape in [(4, 200), (200, 4)] * 3]

@@ -5,12 +5,14 @@ from typing import NamedTuple
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from disttrain.config import RunConfig
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.modules import train_only
 from disttrain.driver.sharded.building import blocks_of
+from disttrain.optim.cosmos import COSMOS, STACK_BYTES_PER_ENTRY, COSMOSConfig
 from disttrain.recording.display import Display
 from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.tasks.data.base import PairTask, Task, TokenTask
@@ -51,6 +53,8 @@ class MemoryEstimate(NamedTuple):
     """The bytes of autocast's copies in each process, if the model were sharded."""
     by_parts: int = 0
     """The entries of the gradients, if the processes of a sharded model would each send their own part."""
+    sharded_stack: MemoryItem | None = None
+    """The optimizer's temporaries in each process, if the model were sharded."""
 
     @property
     def total(self) -> int:
@@ -69,6 +73,8 @@ class MemoryEstimate(NamedTuple):
         }
         if self.by_parts:
             parts["message"] = MemoryItem(temporary_bytes(self.by_parts, devices, is_sharded=True), "estimated: its temporaries")
+        if self.sharded_stack is not None:
+            parts["stack"] = self.sharded_stack
         parts["gathered"] = MemoryItem(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
         (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
         if self.sharded_copies:
@@ -141,10 +147,12 @@ def estimate_from_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
     config, module = trial.config, trial.attached.module
     is_alike = device.type == trial.batch[0].device.type or not isinstance(config.model, HuggingFaceConfig)
     optimizer = MemoryItem(state_bytes(trial.attached.optimizer), "measured")
-    if not is_alike:
-        return _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
-    kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
-    return _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
+    if is_alike:
+        kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
+        memory = _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
+    else:
+        memory = _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
+    return _with_stack(memory, trial.attached.optimizer)
 
 
 def estimate_from_outline(
@@ -157,7 +165,10 @@ def estimate_from_outline(
     rows = -(-config.training.batch_size // (workers * config.training.gradient_accumulation))
     length = getattr(config.data, "sequence_length", None)
     sizes = task() if length is None else (PairTask if config.objective.num_references else TokenTask)(1, length)
-    return _memory(config, module, sizes, rows, device, _optimizer_of(config, module))
+    memory = _memory(config, module, sizes, rows, device, _optimizer_of(config, module))
+    if isinstance(config.optimizer, COSMOSConfig):  # a user's optimizer may fail on the meta device
+        return _with_stack(memory, config.optimizer.build(module))
+    return memory
 
 
 def _memory(
@@ -190,6 +201,19 @@ def _memory(
         return memory
     copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
     return memory._replace(copies=copies, sharded_copies=activations.copied_bytes(module, blocks_of(module)))
+
+
+def _with_stack(memory: MemoryEstimate, optimizer: Optimizer) -> MemoryEstimate:
+    """Adds the temporaries of COSMOS, whose stacks of matrices on a GPU are too large for the reserve."""
+    if memory.device.type != "cuda" or not isinstance(optimizer, COSMOS):
+        return memory
+
+    def stack(is_divided: bool) -> MemoryItem:
+        size = STACK_BYTES_PER_ENTRY * optimizer.largest_stack(memory.device, is_divided)
+        return MemoryItem(size, "estimated: the matrices that COSMOS updates at once")
+
+    parts = memory.parts | {"stack": stack(is_divided=optimizer.config.sharding is not None)}
+    return memory._replace(parts=parts, sharded_stack=stack(is_divided=True))
 
 
 def _has_autocast(config: RunConfig, device: torch.device) -> bool:

@@ -9,6 +9,7 @@
     python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
     python -m simulations.benchmarks.gpu_step models               quantized beside torch, for eight models in six clusters
     python -m simulations.benchmarks.gpu_step models --models resnet50 bert-base --cells 2x1@10 pcie@28
+    python -m simulations.benchmarks.gpu_step optimizers           COSMOS beside Muon and AdamW, for Llama-1B on one host
     python -m simulations.benchmarks.gpu_step picture              draws quantized beside torch, for the README
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
     python -m simulations.benchmarks.gpu_step tiny --strategy co2 --sanitize
@@ -29,7 +30,7 @@ import yaml
 
 from simulations.benchmarks.gpu_step import picture, tables
 from simulations.benchmarks.gpu_step.cards import CARDS
-from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, Case
+from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.cells import CELLS, Step, measure_cells
 from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure, sanitize
 from simulations.benchmarks.gpu_step.results import Result
@@ -38,7 +39,7 @@ from simulations.shared.architectures import ARCHITECTURES
 from simulations.shared.places import RESULTS, ROOT
 from tests.history import HistoryError, extract
 
-TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie", "models")
+TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie", "models", "optimizers")
 PICTURE = RESULTS / "gpu_step.png"
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
@@ -47,6 +48,7 @@ WEIGHED = [("quantized", {}), ("quantized", {"bits": 2}), ("econtrol", {}), ("qu
 """The strategies and settings of the table of memory."""
 ON_PCIE = [(PLAIN_DDP, {}), (TORCH, {}), ("ddp_cast", {}), ("quantized", {}), ("quantized", {"bits": 2})]
 """Those of the table for one host without NVLink."""
+OPTIMIZERS = ("adamw", TORCHS_MUON, "muon", "cosmos")
 LINK_OF_ROUNDS = 10
 CO2_AS_FITTED = {"keeps_progress": True, "fits_link": False}
 """The instrument has no clock by which ``co2`` could fit its period."""
@@ -116,7 +118,7 @@ def case_of(options: argparse.Namespace, model: str, sharded: bool, hosts: int) 
 
 
 def measured(case: Case, links: Iterable[int], checkout: Path) -> Result:
-    name = f"{tables.name_of(case)}, {case.hosts} hosts, {case.strategy} {dict(case.settings) or ''}".strip()
+    name = f"{tables.name_of(case)}, {case.hosts} hosts, {case.optimizer}, {case.strategy} {dict(case.settings) or ''}".strip()
     print(f"{name} …", file=sys.stderr)
     result = measure(case, links, checkout)
     warn_unless_steady(name, result)
@@ -157,6 +159,9 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
         yield tables.pcie_table(list(on_pcie(case_of(options, "llama-1b", False, 1), options.card, checkout)))
     if options.what == "models":
         yield tables.models_table([list(in_cells(options, model, checkout)) for model in options.models or ARCHITECTURES])
+    if options.what == "optimizers":
+        case = replace(torch_alone(case_of(options, "llama-1b", False, 1)), strategy=PLAIN_DDP)
+        yield tables.optimizers_table([measured(replace(case, optimizer=name), LINKS[:1], checkout) for name in OPTIMIZERS])
     if options.what == "picture":
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
         picture.draw([pictured(case, options.links, checkout) for case in cases]).savefig(PICTURE, dpi=110)

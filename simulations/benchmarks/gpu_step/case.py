@@ -12,6 +12,8 @@ TORCH = "torch"
 """In place of a strategy: torch alone, in bf16. That is DDP with ``bf16_compress_hook``, or hybrid FSDP."""
 PLAIN_DDP = "torch-fp32"
 """In place of a strategy: torch's DDP, which averages in float32."""
+TORCHS_MUON = "torch-muon"
+"""In place of an optimizer: ``torch.optim.Muon`` for the matrices, and a fused AdamW for the rest."""
 WARM_UP_STEPS = 2
 """The steps that are not steady. DDP lays out its buckets anew in the second."""
 
@@ -24,7 +26,7 @@ class Case:
         model: a name in ``MODELS``, or shapes.
         sharded: whether ``fully_shard`` divides each block, and then the root, over a hybrid mesh. Otherwise the model is in DDP.
         settings: those of the strategy, as ``attach`` takes them. A delay begins after the first step.
-        optimizer: ``adamw`` is torch's fused one. Any other name is that of a config's optimizer, with ``optimizer_settings``.
+        optimizer: ``adamw`` for torch's fused one, ``TORCHS_MUON``, or a config's optimizer. It gets ``optimizer_settings``.
         micro_batches: the passes that share the step's computing. All but the last run without the gradients' sync.
         scaler: whether the loop has a GradScaler.
         clips: whether the loop calls ``clip_grad_norm_`` before the optimizer's step.

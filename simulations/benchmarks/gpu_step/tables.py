@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from simulations.benchmarks.gpu_step.case import Case
+from simulations.benchmarks.gpu_step.case import TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.cells import CELLS, Step
 from simulations.benchmarks.gpu_step.results import Check, Counts, Result, Times, Work
 from simulations.benchmarks.gpu_step.trace import OWN_GPU
@@ -110,6 +110,20 @@ def models_table(rows: Sequence[Sequence[Mapping[str, Step]]]) -> str:
         lines.append(line)
     strategies = " / ".join(_strategy(steps[names[0]].result.case) for steps in rows[0])
     return f"The modelled ms of a step under {strategies}:\n\n{markdown(heads, lines)}"
+
+
+def optimizers_table(results: Sequence[Result]) -> str:
+    """Each result has one link. One of them is that of torch's Muon."""
+    heads = ["optimizer", "its launches", "its modelled ms of the GPU", "modelled step, ms", "÷ that of torch's Muon"]
+    by_name = {result.case.optimizer: times for result in results for times in result.times.values()}
+    lines = []
+    for result in results:
+        times = by_name[result.case.optimizer]
+        numbers = [result.counts.launches["optimizer"], 1e3 * times.gpu_seconds["optimizer"], 1e3 * times.step_seconds]
+        line = [f"`{result.case.optimizer}`", *(f"{number:,.0f}" for number in numbers)]
+        line.append(f"{times.step_seconds / by_name[TORCHS_MUON].step_seconds:.2f}")
+        lines.append([*line, f"{result.memory.allocated / 1e9:.1f}"])
+    return markdown([*heads, "peak without activations, GB"], lines)
 
 
 def _strategy(case: Case) -> str:

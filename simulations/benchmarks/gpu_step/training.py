@@ -19,10 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 import disttrain
-from disttrain.optim import optimizers
+from disttrain.optim import build_param_groups, optimizers
 from simulations.benchmarks.gpu_step import model as stand_in
 from simulations.benchmarks.gpu_step.cards import CARDS, scale_the_costs
-from simulations.benchmarks.gpu_step.case import TORCH, Case
+from simulations.benchmarks.gpu_step.case import TORCH, TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.machine import install
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.routes import Cluster, inside
@@ -156,10 +156,28 @@ def _hook_into(model: nn.Module, strategy: str, settings: dict[str, Any], scaler
 
 
 def _optimizer(module: nn.Module, case: Case) -> Optimizer:
+    if case.optimizer == TORCHS_MUON:
+        return _torchs_muon(module, case)
     if case.optimizer != "adamw":
         return optimizers[case.optimizer](**case.optimizer_settings).build(module)
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     return torch.optim.AdamW(trained, **({"fused": True} | dict(case.optimizer_settings)))
+
+
+def _torchs_muon(module: nn.Module, case: Case) -> Optimizer:
+    """Gives it the matrices that the product's Muon would step, except for convolutions, which it refuses."""
+    from disttrain.optim.several import SeveralOptimizers  # early commits lack it
+
+    matrices: list[nn.Parameter] = []
+    others: list[nn.Parameter] = []
+    for group in build_param_groups(module):
+        for _, parameter in group["params"]:
+            is_matrix = group["role"] == "matrix" and parameter.ndim == 2
+            (matrices if is_matrix else others).append(parameter)
+    members: list[Optimizer] = [torch.optim.Muon(matrices, **case.optimizer_settings)] if matrices else []
+    if others:
+        members.append(torch.optim.AdamW(others, fused=True))
+    return SeveralOptimizers(members)
 
 
 def _step(case: Case, model: nn.Module, optimizer: Optimizer, scaler: torch.amp.GradScaler) -> None:

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from disttrain.config import load_config
+from disttrain.optim.cosmos import STACK_BYTES_PER_ENTRY
 from disttrain.simulation.memory import activation_bytes
 from disttrain.tools.planning.memory import MemoryEstimate, MemoryItem, estimate_from_outline, estimate_from_trial, outline_of
 from disttrain.tools.planning.trial import Trial
@@ -44,6 +45,25 @@ def test_a_plan_without_weights_tells_what_real_steps_hold(tmp_path, settings):
     assert found.get("reference") == (found["weights"] if PREFERENCE[1] in settings else None)
     kept = activation_bytes(trial.attached.module, trial.objective, trial.batch, trial.autocast)
     assert kept < found["activations"] < 2 * kept, "backward needs more than forward keeps"
+
+
+def test_a_plan_for_a_gpu_counts_the_stack_of_cosmos(tmp_path):
+    gpu = torch.device("cuda")
+    small = load_config(write_config(tmp_path), ["optimizer={name: cosmos}"]).config
+    trial = Trial(small, 2, CPU)
+    trial.step()
+
+    def estimate(*settings, device=gpu, optimizer="{name: cosmos}"):
+        config = load_config(write_config(tmp_path), [f"optimizer={optimizer}", *settings]).config
+        return estimate_from_outline(config, outline_of(config, lambda: trial.task, device), None, 2, device)
+
+    assert estimate().parts["stack"] == estimate_from_trial(trial, gpu).parts["stack"]
+    assert "stack" not in estimate(device=CPU).parts
+    large = "model={name: gpt, width: 2048, layers: 6, heads: 16}"
+    one_matrix = STACK_BYTES_PER_ENTRY * 2048 * 8192
+    assert sizes_of(estimate(large))["stack"] == 4 * one_matrix
+    assert sizes_of(estimate(large).sharded(8))["stack"] == one_matrix
+    assert sizes_of(estimate(large, optimizer="{name: cosmos, sharding: bfloat16}"))["stack"] == one_matrix
 
 
 def test_the_activations_of_a_classifier_are_measured_or_not_known(capsys, tmp_path):
