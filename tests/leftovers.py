@@ -110,7 +110,7 @@ def disconnect():
     lanes = [thread for thread in threading.enumerate() if isinstance(thread, LaneThread)]
     for thread in lanes:
         with suppress(AttributeError):  # it has just ended
-            thread._target.__self__._jobs.put(_LastJob())
+            thread._target.__self__.stop_waiting()
     for thread in lanes:
         thread.join(THREADS_SECONDS)
     for thread in _wait_watchers():
@@ -127,14 +127,6 @@ def disconnect():
 def _wait_watchers():
     """Returns the threads of ``WaitWatch``. Without their world, they end at their next look, which is not waited for."""
     return [thread for thread in threading.enumerate() if thread.name == "waiting"]
-
-
-class _LastJob:
-    """Ends the thread of a lane, which otherwise waits a while for another job."""
-
-    @property
-    def job(self):
-        raise SystemExit
 
 
 def _names(owner):

@@ -12,6 +12,7 @@ and a GPU codes one message while another is on the link.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from torch import Tensor
@@ -123,7 +124,11 @@ class ByParts:
             return
         message, gradients, flights = self._in_flight
         self._in_flight = None
-        gathered = self._owners.gather({place: flight.take() for place, flight in flights.items()})
+        with ExitStack() as reading:
+            results = {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()}
+            self._write(message, self._owners.gather(results), gradients)
+
+    def _write(self, message: Sequence[Stack], gathered: Sequence[Tensor], gradients: Gradients) -> None:
         targets: list[Tensor] = []
         means: list[Tensor] = []
         for stack, parts in zip(message, gathered, strict=True):

@@ -383,6 +383,7 @@ NAMES = [
     ("launch.elastic", "launch.joining", "join"),
     ("worlds", "worlds.lane_rules", "LaneError"),
     ("worlds.torch_world", "worlds.process_groups", "BOTH"),
+    ("worlds.torch_world", "worlds.job_queue", "IDLE_SECONDS"),
     ("worlds.meeting_point", "legacy.api_meeting", "MeetingPoint"),
     ("worlds.membership", "legacy.api_meeting", "Membership"),
     ("worlds", "worlds.world", "InFlight Lane Traffic"),

@@ -6,9 +6,9 @@ taken. Waiting for that result is *exposed* if training stands still meanwhile, 
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait as wait_for
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,19 @@ from disttrain.worlds.traffic import (
 
 class LaneThread(threading.Thread):
     """The thread of a lane. It has a class of its own so that code can tell whether it runs in one."""
+
+    _gpu: int | None = None
+
+    def start_on(self, device: torch.device) -> None:
+        """Starts the thread with this current device. It would begin on GPU 0, and open a context there by leaving a stream."""
+        if device.type == "cuda":
+            self._gpu = torch.cuda.current_device() if device.index is None else device.index
+        self.start()
+
+    def run(self) -> None:
+        if self._gpu is not None:
+            torch.cuda.set_device(self._gpu)
+        super().run()
 
 
 class _Running(threading.local):
@@ -44,6 +57,7 @@ class InFlight:
 
     The lane calls :meth:`run` or :meth:`fail`, usually in its own thread. The job's starter calls the other methods. A ``Future``
     passes the result between the two, so there is no lock. ``stream`` is the lane's CUDA stream, or None on a CPU.
+    With ``holds_arguments``, the arguments stay alive until the result is taken, and a GPU can then reuse their memory at once.
 
     Attributes:
         seconds: the job's duration, without its time in the queue; 0 in a stacked world, where nothing is sent.
@@ -58,6 +72,7 @@ class InFlight:
         arguments: tuple[Any, ...] = (),
         stream: SideStream | None = None,
         debug: bool = False,
+        holds_arguments: bool = False,
     ) -> None:
         self.job = job
         self._traffic = traffic
@@ -65,8 +80,10 @@ class InFlight:
         self._debug = debug
         self._future = Future[tuple[Any, Any]]()  # the result, and the event after which a GPU may read it
         self._taken = False
+        self._is_kept = True  # whether the result may be read at any later time
         self._arguments = arguments
         self._lent_at = None if stream is None else stream.mark()  # the event after which a GPU may read the arguments
+        self._held = stream.hold(tensors_in(arguments)) if holds_arguments and stream is not None else None
         self._lent = [(tensor, tensor.clone()) for tensor in tensors_in(arguments)] if debug else []
         self.seconds = 0.0
         self.waited_seconds = 0.0
@@ -87,20 +104,41 @@ class InFlight:
             raise RuntimeError(f"the result of {name_of(self.job)} was taken already")
         device = torch.device("cpu") if self._stream is None else self._stream.device
         start = time.perf_counter()
-        timing = nullcontext() if is_in_the_background() else self._traffic.waiting(device, name_of(self.job))
-        with timing:
+        with self.waiting(device):
             try:
                 result, ready = self._future.result()
             finally:
                 self.waited_seconds = time.perf_counter() - start
             if self._stream is not None:
-                self._stream.hand_over(tensors_in(result), ready)
+                self._stream.hand_over(tensors_in(result) if self._is_kept else (), ready)
+        if self._held is not None:
+            self._held.release()
         self._taken = True
         check_lent(name_of(self.job), self._lent)
         self._lent = []
         if self.after_take is not None:
             self.after_take()
         return result
+
+    @contextmanager
+    def borrowed(self) -> Iterator[Any]:
+        """Like :meth:`take`, for a result that is read only inside this context. A GPU can then reuse its memory at once."""
+        self._is_kept = False
+        result = self.take()
+        try:
+            yield result
+        finally:
+            if self._stream is not None:
+                self._stream.take_back()
+
+    def waiting(self, device: torch.device) -> AbstractContextManager[None]:
+        """Context in which the caller waits for this job. Outside of jobs, that counts as exposed."""
+        return nullcontext() if is_in_the_background() else self._traffic.waiting(device, name_of(self.job))
+
+    def result(self) -> Any:
+        """Like :meth:`take`, for a job that has run in the caller's thread and on its stream."""
+        assert self._stream is None
+        return self._future.result()[0]
 
     def raise_if_failed(self) -> None:
         if self._future.done():
@@ -142,9 +180,10 @@ class InFlight:
         arguments = self._arguments
         self._arguments = ()  # so that they can be freed before the result is taken
         job = partial(self.job, *arguments)
-        on_stream = nullcontext() if self._stream is None else self._stream.running(self._lent_at, tensors_in(arguments))
+        recorded = arguments if self._held is None else ()
+        on_stream = nullcontext() if self._stream is None else self._stream.running(self._lent_at, tensors_in(recorded))
         try:
-            with torch.no_grad(), on_stream, replaced(_RUNNING, "a_job", True), timed or nullcontext():
+            with _without_the_loops_modes(), on_stream, replaced(_RUNNING, "a_job", True), timed or nullcontext():
                 result = checked_result(job, name_of(self.job)) if self._debug else job()
                 ready = None if self._stream is None else self._stream.mark()
             self.seconds = time.perf_counter() - start  # before anybody can take the result
@@ -156,6 +195,16 @@ class InFlight:
 
     def fail(self, error: BaseException) -> None:
         self._future.set_exception(error)
+
+
+@contextmanager
+def _without_the_loops_modes() -> Iterator[None]:
+    """Turns off gradients and autocast. A job must compute alike in a lane's thread and in the middle of a forward pass."""
+    with torch.no_grad(), ExitStack() as modes:
+        for device_type in ("cpu", "cuda"):
+            if torch.is_autocast_enabled(device_type):
+                modes.enter_context(torch.autocast(device_type, enabled=False))
+        yield
 
 
 def name_of(job: Callable[..., Any]) -> str:

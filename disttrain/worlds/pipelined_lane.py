@@ -81,7 +81,8 @@ class PipelinedLane(TorchLane):
             in_flight.earlier_have_run.wait()
         self._last_is_pipelined = in_flight.is_pipelined
         if in_flight.is_pipelined:
-            LaneThread(target=self._run_job, args=(in_flight, self._all_have_run), name=self.name, daemon=True).start()
+            thread = LaneThread(target=self._run_job, args=(in_flight, self._all_have_run), name=self.name, daemon=True)
+            thread.start_on(self.device)
             in_flight.has_sent.wait()
         else:
             self._run_job(in_flight, self._all_have_run)

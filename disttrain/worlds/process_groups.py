@@ -3,6 +3,12 @@
 Only a group's members take part. By default, torch's ``new_group`` needs all processes. If the default group is bound to a GPU,
 torch makes the non-members join a split of nccl's communicator. Before torch 2.16 it does so even for a gloo group, whose members
 never join that split.
+
+Torch keeps a group until somebody destroys it. A gloo group holds threads and sockets, and nccl's communicator holds GPU memory.
+So ours do not pile up, in one of two ways:
+
+- A :func:`shared_group` is made once, and serves all who send in the training loop's order. All groups with nccl are shared.
+- A :func:`new_group` is one channel's own, and is destroyed some time after its last user: see :func:`keep_for`.
 """
 
 import hashlib
@@ -11,7 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import psutil
 import torch
@@ -31,14 +37,63 @@ SPARE_FILES = 512
 """Room for what a process opens later: data, checkpoints, and the pipes of a data loader."""
 _MADE = WeakKeyDictionary[Any, Counter[str]]()
 """For a default group: how many groups of the same ranks this process has made."""
+_SHARED = WeakValueDictionary[tuple[Any, ...], ProcessGroup]()
+_USERS = WeakKeyDictionary[ProcessGroup, WeakSet[Any] | None]()
+"""The users of each :func:`new_group`; None until it has had one."""
 
 
-def new_group(ranks: Sequence[int] | None, timeout: timedelta | None, device: torch.device = CPU) -> ProcessGroup:
-    """Connects processes by gloo, and by nccl too if ``device`` is a GPU. Exactly those of ``ranks`` must call it; None: all."""
+def new_group(ranks: Sequence[int] | None, timeout: timedelta | None) -> ProcessGroup:
+    """Connects processes by gloo. Exactly those of ``ranks`` must call it; None: all."""
     members = sorted(range(dist.get_world_size()) if ranks is None else ranks)
+    group = _connect(members, timeout, CPU)
+    _USERS[group] = None
+    _destroy_unused_groups(members)
+    return group
+
+
+def shared_group(purpose: str, ranks: Sequence[int], timeout: timedelta | None, device: torch.device = CPU) -> ProcessGroup:
+    """Returns the one group for these arguments, which has nccl too if ``device`` is a GPU. All of ``ranks`` must call it.
+
+    A group's messages wait for each other. Those that must not, such as FSDP's and ours, need different ``purpose`` names.
+    """
+    members = sorted(ranks)
+    key = (purpose, tuple(members), timeout, device)
+    group = _SHARED.get(key)
+    if group is None or not _is_connected(group):
+        group = _connect(members, timeout, device)
+        _SHARED[key] = group
+    return group
+
+
+def keep_for(user: object, group: ProcessGroup | None) -> None:
+    """Notes that a :func:`new_group` is needed while ``user`` lives. Other groups, such as a script's, are never destroyed."""
+    if group is not None and group in _USERS:
+        users = _USERS[group] or WeakSet()
+        users.add(user)
+        _USERS[group] = users
+
+
+def _destroy_unused_groups(present: Sequence[int]) -> None:
+    """Destroys the groups whose users are gone, if all their members are among those that have just met.
+
+    Each process collects its garbage at its own time. If it closed its sockets then, a slower peer might lose the last message.
+    """
+    for group, users in list(_USERS.items()):
+        is_unused = users is not None and not users
+        if is_unused and _is_connected(group) and set(dist.get_process_group_ranks(group)) <= set(present):
+            dist.destroy_process_group(group)
+
+
+def _is_connected(group: ProcessGroup) -> bool:
+    return group in distributed_c10d._world.pg_map
+
+
+def _connect(members: list[int], timeout: timedelta | None, device: torch.device) -> ProcessGroup:
     make_room_for_peers(len(members))
     name = _next_name(members)
     gpu = device if device.type == "cuda" else None
+    if gpu is not None:
+        torch.cuda.empty_cache()  # torch's cache may hold all free memory, and nccl would fail rather than flush it
     with (
         replaced(dist.group.WORLD, "bound_device_id", None),  # or nccl's members would wait in the split for the others
         replaced(distributed_c10d, "_process_group_name", lambda *_, **__: name),

@@ -4,8 +4,13 @@ A *lane* runs *jobs*, functions that compress and exchange tensors, in the backg
 
 On the GPU, a job's kernels wait until its arguments are computed, and the kernels that read its result wait until the job is
 done. ``record_stream`` keeps the caching allocator from reusing memory that the other stream still needs.
+
+But recorded memory returns only when the GPU has passed it, and under nccl the host runs up to a step ahead of the GPU. So the
+many messages of gradients are not recorded. They stay alive until the stream that has allocated them waits for the other one:
+see :class:`HeldArguments` and :meth:`SideStream.take_back`.
 """
 
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -38,6 +43,30 @@ class SideStream:
         caller = torch.cuda.current_stream(self.device)
         caller.wait_event(ready)
         _keep(result, caller)
+
+    def take_back(self) -> None:
+        """Lets this stream wait for the caller's. It may then reuse the memory of a result that the caller has read."""
+        self._stream.wait_event(self.mark())
+
+    def hold(self, lent: Sequence[Tensor]) -> "HeldArguments":
+        return HeldArguments(lent, self._stream, self.device)
+
+
+class HeldArguments:
+    """Keeps a job's arguments alive. Unless the stream that has lent them waits for the job, they are recorded after all."""
+
+    def __init__(self, lent: Sequence[Tensor], stream: torch.cuda.Stream, device: torch.device) -> None:
+        self._device = device
+        self._lender = torch.cuda.current_stream(device)
+        self._record = weakref.finalize(self, _keep, lent, stream)
+        self._record.atexit = False
+
+    def release(self) -> None:
+        """Drops the arguments. The caller's stream must have waited for the job."""
+        if torch.cuda.current_stream(self._device) == self._lender:
+            self._record.detach()
+        else:
+            self._record()
 
 
 def _keep(tensors: Sequence[Tensor], stream: torch.cuda.Stream) -> None:

@@ -18,7 +18,7 @@ from torch import Tensor
 from disttrain.core.errors import UserError
 from disttrain.core.wrapping import replaced
 from disttrain.worlds.packing import pack, unpack
-from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.process_groups import keep_for, new_group
 
 Value = TypeVar("Value")
 WAIT_FOR_THE_LEADER = timedelta(days=1)
@@ -67,6 +67,7 @@ class ShardGroup(SiteGroup):
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
         self.group = group or new_group(None, WAIT_FOR_THE_LEADER)
+        keep_for(self, self.group)
         self.ranks = dist.get_process_group_ranks(self.group)
         self.rank = dist.get_rank(self.group)
         self.size = len(self.ranks)

@@ -3,17 +3,17 @@
 It implements the interface of `world.py`. The *primitives* are the collectives, whose tensors have a leading axis of 1 here. A
 *lane* is a separate channel that runs *jobs* in the background. Time is *exposed* if training waits for the network in it.
 
-gloo and nccl match the messages of a group by the order in which they are issued. Messages of two lanes never mix, because each
-lane has its own group. On one lane the order is that of submission, because it has only one thread.
+gloo and nccl match the messages of a group by the order in which they are issued. Over gloo, each lane has its own group, and one
+thread that keeps the order of submission. Over nccl, all lanes send in the training loop's order, so they can share groups.
 """
 
-import queue
 import threading
 import time
+import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from typing import Any
 
 import torch
@@ -22,22 +22,22 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
+from disttrain.worlds.alignment import send_aligned
 from disttrain.worlds.coding_time import KIND
 from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.in_flight import is_in_the_background, name_of
+from disttrain.worlds.job_queue import JobQueue
 from disttrain.worlds.lane_rules import LaneError
-from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.process_groups import keep_for, new_group, shared_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
-from disttrain.worlds.world import CPU, InFlight, Lane, LaneThread, World, members_of
+from disttrain.worlds.world import CPU, InFlight, Lane, World, members_of
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 DESCRIPTION_BYTES = 256
 """The size of the text by which workers compare their calls in debug mode."""
-IDLE_SECONDS = 2.0
-"""A lane's thread ends after this time without a job, or it would keep a finished run in memory. The next job starts another."""
 
 
 class TorchWorld(World):
@@ -65,20 +65,27 @@ class TorchWorld(World):
         traffic: Traffic | None = None,
         device: torch.device = CPU,
     ) -> None:
-        self.group = group or dist.group.WORLD
-        self.timeout = timeout or timeout_of(self.group)
+        group = group or dist.group.WORLD
+        self._given_group = group
+        self.timeout = timeout or timeout_of(group)
         self.debug = debug
         self.traffic = traffic or Traffic()
         self.device = device
-        self.size = dist.get_world_size(self.group)
-        self.rank = dist.get_rank(self.group)
+        self.size = dist.get_world_size(group)
+        self.rank = dist.get_rank(group)
         self.ids = torch.tensor([dist.get_rank()], device="cpu")
         self.positions = torch.tensor([self.rank], device="cpu")
         self._calls = 0
         self._pinned = PinnedCopy()
-        self._for_cpu = self.group
-        if "cpu:" not in dist.get_backend_config(self.group):  # nccl alone, as many scripts set it up, sends nothing from a CPU
-            self._for_cpu = new_group(dist.get_process_group_ranks(self.group), self.timeout)
+        self._for_cpu = group
+        if "cpu:" not in dist.get_backend_config(group):  # nccl alone, as many scripts set it up, sends nothing from a CPU
+            self._for_cpu = new_group(dist.get_process_group_ranks(group), self.timeout)
+        keep_for(self, self._for_cpu)
+
+    @cached_property
+    def group(self) -> ProcessGroup | None:
+        """The process group for tensors on this world's device. Whoever may use it longer than the world calls ``keep_for``."""
+        return self._given_group
 
     @property
     def has_nccl(self) -> bool:
@@ -120,15 +127,15 @@ class TorchWorld(World):
         return future.then(finish)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
-        """Creates a process group (3 threads, in gloo) for the members ``ranks`` of this world; None: all."""
+        """Creates a gloo group, which has 3 threads, for the members ``ranks`` of this world; None: all."""
         ranks_inside = members_of(ranks, self.size)
         self._check_order(f"lane {name!r} of {ranks_inside}", self.ids)
         if self.rank not in ranks_inside:
             return AbsentLane(len(ranks_inside))
-        everybody = dist.get_process_group_ranks(self.group)
+        everybody = dist.get_process_group_ranks(self._for_cpu)
         members = [everybody[rank] for rank in ranks_inside]
-        sends_from = self.device if in_step and self.has_nccl else CPU
-        lane = TorchLane(self, name, new_group(members, self.timeout, sends_from))
+        kind = NcclLane if in_step and self.has_nccl and self.device.type == "cuda" else TorchLane
+        lane = kind(self, name, new_group(members, self.timeout))
         lane.hosts = self.hosts.among(ranks_inside)
         return lane
 
@@ -142,31 +149,46 @@ class TorchWorld(World):
 
     def _mean(self, x: Tensor) -> Tensor:
         """Averages over all workers. The backend's all-reduce chooses the order of summation."""
-        return self._start_mean_(x.clone()).wait()
+        if not x.is_cuda:
+            return self._start_mean_(x.clone()).wait()
+        mean = x * (1.0 / self.size)
+        dist.all_reduce(mean, group=self.group)  # a future would record the result on other streams, which delays its reuse
+        return mean
 
     def _gather(self, x: Tensor) -> Tensor:
-        everybody = torch.empty(self.size, *x.shape[1:], dtype=x.dtype, device=x.device)
         if x.is_cuda:
-            _all_gather(everybody, x.contiguous(), group=self._group(x))
-        else:
-            self._swap_rows(x.contiguous().expand_as(everybody), everybody)
+            return send_aligned(self._gather_by_nccl, x)[None]
+        everybody = torch.empty(self.size, *x.shape[1:], dtype=x.dtype, device=x.device)
+        self._swap_rows(x.contiguous().expand_as(everybody), everybody)
         return everybody[None]
 
+    def _gather_by_nccl(self, row: Tensor) -> Tensor:
+        everybody = row.new_empty(self.size, *row.shape[1:])
+        _all_gather(everybody, row, group=self.group)
+        return everybody
+
     def _transpose(self, x: Tensor) -> Tensor:
-        for_me = torch.empty(x.shape[1:], dtype=x.dtype, device=x.device)
         if x.is_cuda:
-            dist.all_to_all_single(raw(for_me), raw(x[0].contiguous()), group=self._group(x))
-        else:
-            self._swap_rows(x[0].contiguous(), for_me)
+            return send_aligned(self._transpose_by_nccl, x[0])[None]
+        for_me = torch.empty(x.shape[1:], dtype=x.dtype, device=x.device)
+        self._swap_rows(x[0].contiguous(), for_me)
         return for_me[None]
+
+    def _transpose_by_nccl(self, rows: Tensor) -> Tensor:
+        for_me = rows.new_empty(rows.shape)
+        dist.all_to_all_single(raw(for_me), raw(rows), group=self.group)
+        return for_me
 
     def _scatter_mean(self, x: Tensor) -> Tensor:
         """Uses nccl's reduce-scatter on a GPU. It adds in an order of its own, but needs no memory for all workers' rows."""
         if not x.is_cuda or x.element_size() < 4 or self.size == 1:  # nccl would not add 16-bit floats in float32
             return super()._scatter_mean(x)
-        mean = x.new_empty(1, *x.shape[2:])
-        _reduce_scatter(mean, x[0].contiguous(), group=self._group(x))
-        return mean.mul_(1.0 / self.size)
+        return send_aligned(self._scatter_sum_by_nccl, x[0]).mul_(1.0 / self.size)
+
+    def _scatter_sum_by_nccl(self, rows: Tensor) -> Tensor:
+        total = rows.new_empty(1, *rows.shape[1:])
+        _reduce_scatter(total, rows, group=self.group)
+        return total
 
     def _swap_rows(self, rows: Tensor, received: Tensor) -> None:
         """Sends each worker its row of ``rows``, and receives one from each.
@@ -267,13 +289,9 @@ def raw(x: Tensor) -> Tensor:
 
 
 class TorchLane(TorchWorld, Lane):
-    """A lane with a process group of its own, for some or all workers of ``world``.
+    """A lane with a gloo group of its own, for some or all workers of ``world``.
 
-    With gloo, :meth:`start` puts a job into a queue, and the lane's one thread runs the jobs in order. That thread is started on
-    demand and ends when it is idle. ``_queue_lock`` makes sure that it does not end just as a job is added.
-
-    With nccl, a job runs at once in the caller's thread, because nccl blocks only the GPU. A GPU handles messages in the order in
-    which they were started. So that order must be the same on all workers, over all lanes together: it is the training loop's.
+    :meth:`start` puts a job into a queue, and the lane's one thread runs the jobs in order. An :class:`NcclLane` has no thread.
 
     A primitive that is called outside a job becomes a job, and waits behind the earlier ones. Time counts as exposed when a
     caller waits, not when the lane's own thread does. Once a job has failed, all later jobs fail with its error.
@@ -290,18 +308,20 @@ class TorchLane(TorchWorld, Lane):
         self.rows = torch.tensor([0], device="cpu")  # this process's only worker is a member
         self._stream = SideStream(self.device) if self.device.type == "cuda" else None
         self._other_stream: SideStream | None = None
-        self._jobs: queue.SimpleQueue[InFlight] = queue.SimpleQueue()
+        self._jobs = JobQueue(self.name, self.device)
+        weakref.finalize(self, self._jobs.stop_waiting).atexit = False
         self._running = ""  # the name of the job that runs now
         self._job_thread_id = 0
         self._broken: BaseException | None = None  # the error of the job that has failed
         self.runs_at_once = runs_at_once(self)
-        self._has_a_thread = False
-        self._queue_lock = threading.Lock()
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        return self._start(job, arguments, holds_arguments=False)
+
+    def _start(self, job: Callable[..., Any], arguments: tuple[Any, ...], holds_arguments: bool) -> InFlight:
         if self.is_inside:
             raise LaneError(f"{name_of(job)} was started by a job on its own {self.name}, and would wait for it for ever")
-        in_flight = InFlight(self.traffic, job, arguments, self._stream, self.debug)
+        in_flight = InFlight(self.traffic, job, arguments, self._stream, self.debug, holds_arguments)
         if self.runs_at_once:
             self._run(in_flight)
         else:
@@ -313,33 +333,15 @@ class TorchLane(TorchWorld, Lane):
 
         The messages keep the order in which they were launched.
         """
-        if self.runs_at_once and self._stream is not None:
-            if self._other_stream is None:
-                self._other_stream = SideStream(self.device)
-            self._stream, self._other_stream = self._other_stream, self._stream
-        return self.start(job, *arguments)
+        if not self.runs_at_once or self._stream is None:
+            return self.start(job, *arguments)
+        if self._other_stream is None:
+            self._other_stream = SideStream(self.device)
+        self._stream, self._other_stream = self._other_stream, self._stream
+        return self._start(job, arguments, holds_arguments=True)
 
     def _enqueue(self, in_flight: InFlight) -> None:
-        with self._queue_lock:
-            self._jobs.put(in_flight)
-            if not self._has_a_thread:
-                LaneThread(target=self._work, name=self.name, daemon=True).start()
-                self._has_a_thread = True
-
-    def _work(self) -> None:
-        while self._run_next_job():
-            pass
-
-    def _run_next_job(self) -> bool:
-        """Runs in the lane's thread. Returns False, which ends that thread, if no job has come for :data:`IDLE_SECONDS`."""
-        try:
-            in_flight = self._jobs.get(timeout=IDLE_SECONDS)
-        except queue.Empty:
-            with self._queue_lock:
-                self._has_a_thread = not self._jobs.empty()
-                return self._has_a_thread
-        self._run(in_flight)
-        return True
+        self._jobs.put(partial(self._run, in_flight))
 
     def _run(self, in_flight: InFlight) -> None:
         self._job_thread_id = threading.get_ident()  # first, or is_inside could be true for the previous job's thread
@@ -368,10 +370,45 @@ class TorchLane(TorchWorld, Lane):
                 interval[KIND] = result.numel()
                 return result
 
-        return send() if self.is_inside else self.start(send).take()
+        return send() if self.is_inside else self._send_as_a_job(send)
+
+    def _send_as_a_job(self, send: Callable[[], Tensor]) -> Tensor:
+        result: Tensor = self.start(send).take()
+        return result
 
     def _job_name(self) -> str:
         return f" in {self._running}"
+
+
+class NcclLane(TorchLane):
+    """A lane that sends tensors on a GPU by nccl.
+
+    A job runs at once in the caller's thread, because nccl blocks only the GPU. A GPU handles messages in the order in which they
+    were started. So that order must be the same on all workers, over all lanes together: it is the training loop's.
+
+    Therefore all such lanes with the same members share one communicator. A lane that only runs jobs connects none.
+    """
+
+    @property
+    def has_nccl(self) -> bool:
+        return True
+
+    @cached_property
+    def group(self) -> ProcessGroup:
+        """The shared group. The first lane that needs it connects it, so all members must come here together."""
+        return shared_group("lanes", dist.get_process_group_ranks(self._for_cpu), self.timeout, self.device)
+
+    def _send_as_a_job(self, send: Callable[[], Tensor]) -> Tensor:
+        """Sends on the caller's stream, which would wait anyway.
+
+        A result from another stream could be reused only once the GPU has passed it. The host runs far ahead of a slow link, so
+        it would reserve memory for all messages of a step.
+        """
+        in_flight = InFlight(self.traffic, send, debug=self.debug)
+        with in_flight.waiting(self.device):
+            self._run(in_flight)
+        result: Tensor = in_flight.result()
+        return result
 
 
 def runs_at_once(lane: TorchLane) -> bool:

@@ -322,7 +322,7 @@ class World(ABC):
 
     @abstractmethod
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> "Lane":
-        """Creates a separate channel for messages, independent of all others. Every worker must call it, in the same order.
+        """Creates a separate channel for messages, with its own order of jobs. Every worker must call it, in the same order.
 
         Args:
             name: names the lane in traces and error messages.
@@ -417,7 +417,8 @@ class Lane(World):
     def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Like :meth:`start`, for a job that needs nothing of the one before. A GPU may code one while it sends the other.
 
-        Take the results of such jobs before the lane gets any other.
+        Take the results of such jobs before the lane gets any other. Read large ones by ``InFlight.borrowed``, or a GPU
+        reserves memory for all that the host has launched ahead of it.
         """
         return self.start(job, *arguments)
 

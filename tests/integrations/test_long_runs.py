@@ -20,7 +20,6 @@ from disttrain.hub.protocol import rules, snapshots
 from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store import joining
-from disttrain.worlds import torch_world
 from disttrain.worlds.world import LaneThread
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 from tests.integrations.hosts import llama, tokens
@@ -33,7 +32,7 @@ from tests.waiting import wait_until
 
 
 def test_a_lane_has_a_thread_only_while_it_has_jobs(line, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(torch_world, "IDLE_SECONDS", 0.01)
+    monkeypatch.setattr("disttrain.worlds.job_queue.IDLE_SECONDS", 0.01)
     before = set(threading.enumerate())
 
     def await_the_threads_end(_=None):

@@ -44,6 +44,11 @@ def nobody_calls_record_stream():
     side_stream._keep = lambda tensors, stream: None
 
 
+def nobody_holds_a_jobs_arguments():
+    hold = SideStream.hold
+    SideStream.hold = lambda stream, lent: hold(stream, ())
+
+
 def the_proof_does_not_wait_for_fsdp():
     reduced = ReductionProof._reduced
 

@@ -11,4 +11,5 @@ GPU = torch.device("cuda", 0)
 def simulate_streams(at_once):
     for name, fake in STREAMS.items():
         setattr(torch.cuda, name, fake)
+    torch.cuda.set_device = lambda device: None
     torch_world.runs_at_once = lambda lane: at_once  # as with nccl

@@ -26,6 +26,9 @@ def with_lanes(version):
         dist.init_process_group("nccl", device_id=CUDA)
         world = TorchWorld(device=CUDA)
         lanes = world.lane("deltas", [0]), world.lane("steps", [1], in_step=True), world.lane("gradients", in_step=True)
+        assert not gpu.messages
+        for lane in lanes:
+            assert not len(lane.rows) or lane.group.size() == lane.size  # which connects nccl
         assert dist.group.WORLD.bound_device_id == CUDA
         first_messages = [each.ranks for each in gpu.messages]  # nccl waits for ever for a member that has nothing to send
         return [lane.has_nccl if len(lane.rows) else None for lane in lanes], first_messages, set(gpu.connected)

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from disttrain.core.errors import UserError
-from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.process_groups import shared_group
 
 
 class CatchUpHook(JoinHook):
@@ -29,7 +29,6 @@ class CatchUpHook(JoinHook):
         self._catch_up = catch_up
         self._averages_gradients = averages_gradients
         self._group = ddp.process_group
-        self._alone: dist.ProcessGroup | None = None
         self._next_forward: RemovableHandle | None = None
         vars(ddp)["join_hook"] = self
 
@@ -39,10 +38,8 @@ class CatchUpHook(JoinHook):
                 "join() cannot stand in for a worker under a strategy that averages both gradients and weights: set "
                 "warmup_steps=0 and group_size=1, or give all workers the same number of batches and remove join()"
             )
-        if self._alone is None:
-            self._alone = new_group([dist.get_rank()], None)
         self._restore_ddp()
-        self._ddp.process_group = self._alone  # Join reads it right after this call
+        self._ddp.process_group = shared_group("join", [dist.get_rank()], None)  # Join reads it right after this call
         self._next_forward = self._ddp.register_forward_pre_hook(self._before_forward)
         return self
 

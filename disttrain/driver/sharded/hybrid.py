@@ -24,20 +24,28 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.sharded.counting import parameter_groups
-from disttrain.worlds.process_groups import new_group
 
 Hook = Callable[[Tensor], None]
 SEES_ONE_HOST = (
     "{hook} would see only its own host's gradients, because the strategy averages them between the hosts after it has run: "
     "move that work after backward, or take the strategy ddp"
 )
+
+
+class _OnlyThisProcess(dist.ProcessGroup):
+    """A process group for FSDP's all-reduce that needs no backend. nccl would take GPU memory even for a single rank."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 1)  # type: ignore[call-arg, arg-type]
+
+    def allreduce(self, *_: Any, **__: Any) -> Any:
+        """Leaves the tensors, which are their own sum and mean. torch takes None for a blocking collective that has ended."""
 
 
 class ReplicaSwitch:
@@ -54,8 +62,8 @@ class ReplicaSwitch:
 
     are_apart = False
 
-    def __init__(self, module: nn.Module, device: torch.device, undo: ExitStack) -> None:
-        self.alone = new_group([dist.get_rank()], None, device)
+    def __init__(self, module: nn.Module, undo: ExitStack) -> None:
+        self.alone = _OnlyThisProcess()
         self.groups = [group for group in parameter_groups(module) if hasattr(group.mesh_info, "replicate_process_group")]
         self.after_all_reduce: dict[int, Hook] = {}
         self._replicas = {id(group.mesh_info): group.mesh_info.replicate_process_group for group in self.groups}

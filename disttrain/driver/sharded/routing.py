@@ -46,7 +46,7 @@ def route_for_shards(
     switch = None
     proof = None
     if mesh.ndim > 1 and mesh.size(0) > 1:
-        switch = ReplicaSwitch(module, world.device, undo)
+        switch = ReplicaSwitch(module, undo)
         switch.keep_apart()
     shards = own_shards_of(strategy, part)
     if shards is None:

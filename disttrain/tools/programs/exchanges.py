@@ -25,7 +25,6 @@ from disttrain.driver.sharded import unused
 from disttrain.integrations.comm_hook import CommHookState, comm_hook
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
-from disttrain.tools.programs.optimizer_steps import process_groups
 from disttrain.tools.programs.sharded_hook import has_replicas, hook_into_shards
 from disttrain.tools.programs.watch import OwnHook
 
@@ -127,19 +126,7 @@ class SwitchableFSDP(Switchable):
 
     def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
         reshard(self.module)
-        made: list[dist.ProcessGroup] = []
-        undo.callback(_destroy, made)  # after the hooks are gone
-        before = set(process_groups())
-        strategy = hook_into_shards(self.module, config, undo)
-        made += [each for each in process_groups() if each not in before]
-        return strategy
-
-
-def _destroy(groups: list[dist.ProcessGroup]) -> None:
-    """Each turn makes new process groups, and under nccl each of them takes memory on the GPU."""
-    for group in reversed(groups):
-        if group in process_groups():
-            dist.destroy_process_group(group)
+        return hook_into_shards(self.module, config, undo)
 
 
 class _UntimedCollectives:

@@ -40,6 +40,7 @@ from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.around import WorldWrapper
 from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.model_part import ModelPart
+from disttrain.worlds.process_groups import keep_for
 from disttrain.worlds.same_start import logs_for_host, sync_initial_state
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import World
@@ -254,6 +255,7 @@ def _empty_copy_of(module: nn.Module) -> nn.Module:
 def shard(module: nn.Module, lane: TorchWorld, rounded: bool) -> None:
     """Shards a module's trained parameters over a lane. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
     assert lane.group is not None
+    keep_for(module, lane.group)
     frozen = {p for p in module.parameters() if not p.requires_grad}
     for whole in (*frozen, *module.buffers()):
         whole.data = whole.data.to(lane.device)

@@ -16,7 +16,7 @@ from disttrain.worlds.process.network import listen_on
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import launcher_rendezvous
 from disttrain.worlds.process.waiting import LeadersWorld
-from disttrain.worlds.process_groups import new_group
+from disttrain.worlds.process_groups import new_group, shared_group
 from disttrain.worlds.site_world import SitePeers
 from disttrain.worlds.world import CPU
 
@@ -57,7 +57,7 @@ def new_mesh(everybody: TorchWorld, ranks: Sequence[int]) -> Any:
     """Returns the mesh over which FSDP shards a worker's model. The processes of ``ranks`` must call it."""
     from torch.distributed.device_mesh import DeviceMesh  # takes time to import
 
-    group = new_group(ranks, everybody.timeout, everybody.device if everybody.has_nccl else CPU)
+    group = shared_group("FSDP", ranks, everybody.timeout, everybody.device if everybody.has_nccl else CPU)
     return DeviceMesh.from_group(group, everybody.device.type)
 
 

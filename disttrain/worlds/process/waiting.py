@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from weakref import ref
+from weakref import finalize, ref
 
 import torch.distributed as dist
 
@@ -78,7 +78,10 @@ class WaitWatch:
     """
 
     def __init__(self, world: TorchWorld, hosts: Iterable[str]) -> None:
+        self._alive = threading.Lock()  # held until the world is gone; the garbage collector could not safely set an Event
+        self._alive.acquire()
         self._traffic = ref(world.traffic)
+        finalize(world.traffic, self._alive.release).atexit = False
         self._rank = dist.get_rank()
         self._number = world.rank if isinstance(world, LeadersWorld) else self._rank
         self._labels = dict(zip(dist.get_process_group_ranks(world.group), _labels(world, hosts), strict=True))
@@ -113,7 +116,7 @@ class WaitWatch:
             if waited >= WARN_AFTER_SECONDS / 2 and not is_polling:
                 self._poller = threading.Thread(target=self._poll_store, daemon=True)  # it hangs if the first host is cut off
                 self._poller.start()
-            time.sleep(WARN_AFTER_SECONDS / POLLS)
+            self._alive.acquire(timeout=WARN_AFTER_SECONDS / POLLS)
 
     def _tell_of_compiling(self, waited: float) -> None:
         if waited >= WARN_AFTER_SECONDS and not self._has_told_of_compiling:

@@ -22,6 +22,9 @@ class _Jobs:
         self._taken = threading.local()
 
     def put(self, job: Any) -> None:
+        if job is None:  # it only wakes a thread, if there is one
+            self._queue.put((None, None))
+            return
         mark = RECORDER.mark()
         with _change:
             _unfinished.add(mark)
@@ -33,7 +36,8 @@ class _Jobs:
             _change.notify_all()
         mark, job = self._queue.get(block, timeout)
         self._taken.mark = mark
-        RECORDER.wait(Kind.WAIT, "a job", [mark])
+        if mark is not None:
+            RECORDER.wait(Kind.WAIT, "a job", [mark])
         return job
 
     def empty(self) -> bool:
