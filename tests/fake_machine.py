@@ -185,6 +185,7 @@ def machine(gpu):
         "memory_allocated": lambda device=None: gpu.allocated_bytes if gpu.counts_memory else 0,
         "memory_reserved": lambda device=None: torch.cuda.memory_allocated(),
         "max_memory_allocated": peak,
+        "max_memory_reserved": peak,
         "reset_peak_memory_stats": reset_peak,
     }
     generators = {"get_rng_state": lambda device=None: state, "set_rng_state": lambda state, device=None: None}

@@ -5,7 +5,7 @@ and so has every *lane*, which is a separate channel among some or all of the wo
 """
 
 from collections.abc import Hashable, Iterable, Sequence
-from itertools import groupby
+from itertools import groupby, pairwise
 from math import gcd
 from typing import NamedTuple
 
@@ -76,6 +76,10 @@ class Hosts(NamedTuple):
     def to_all(self, wire_bytes: int) -> int:
         """Returns what leaves the host if every worker divides ``wire_bytes`` among all others."""
         return round(wire_bytes * self.copies * self.crowding)
+
+    def along_a_chain(self, payload_bytes: int) -> int:
+        """Returns what leaves the host in nccl's broadcast, in which each worker but the last sends to the next."""
+        return round(payload_bytes * self.leaving(pairwise(range(len(self.numbers)))))
 
     def down_a_tree(self, payload_bytes: int) -> int:
         """Returns what leaves the host in a broadcast, in which a worker's parent is its number without the highest bit."""

@@ -95,12 +95,14 @@ def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> P
     """Creates the lanes of groups of consecutive workers. ``in_step``: whether groups exchange in every step, or in rounds."""
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)
-    name = "steps" if in_step else "rounds"
-    across = []
-    for place in range(group_size):
-        ranks = range(place, world.size, group_size)
-        across.append(world.lane(f"{name} across place {place}", ranks, in_step))
+    across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)
     return PartOwners(inside, across, num_parts)
+
+
+def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
+    """Creates a lane for each place in the groups of consecutive workers."""
+    places = range(group_size)
+    return [world.lane(f"{name} across place {place}", range(place, world.size, group_size), in_step) for place in places]
 
 
 def lanes_inside(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:

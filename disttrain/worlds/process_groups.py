@@ -35,6 +35,11 @@ FILES_BESIDE_PEERS = 16
 """Bounds the files that a group needs besides a socket for each peer, such as its listening socket."""
 SPARE_FILES = 512
 """Room for what a process opens later: data, checkpoints, and the pipes of a data loader."""
+COMMUNICATOR_BYTES = 600_000_000
+"""The assumed GPU memory of one of nccl's communicators, which torch's allocator does not count. It depends on the host."""
+MOST_COMMUNICATORS = 2
+"""Those that a strategy connects: one inside its host, and one to the other hosts."""
+FOR_LANES = "lanes"
 _MADE = WeakKeyDictionary[Any, Counter[str]]()
 """For a default group: how many groups of the same ranks this process has made."""
 _SHARED = WeakValueDictionary[tuple[Any, ...], ProcessGroup]()
@@ -63,6 +68,14 @@ def shared_group(purpose: str, ranks: Sequence[int], timeout: timedelta | None, 
         group = _connect(members, timeout, device)
         _SHARED[key] = group
     return group
+
+
+def bytes_of_further_communicators() -> int:
+    """Estimates the GPU memory of the communicators that a strategy may still connect in this process."""
+    if not dist.is_initialized() or "nccl" not in dist.get_backend_config():
+        return 0
+    connected = sum(purpose == FOR_LANES and _is_connected(group) for (purpose, *_), group in _SHARED.items())
+    return COMMUNICATOR_BYTES * max(0, MOST_COMMUNICATORS - connected)
 
 
 def keep_for(user: object, group: ProcessGroup | None) -> None:

@@ -28,7 +28,7 @@ from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.in_flight import is_in_the_background, name_of
 from disttrain.worlds.job_queue import JobQueue
 from disttrain.worlds.lane_rules import LaneError
-from disttrain.worlds.process_groups import keep_for, new_group, shared_group
+from disttrain.worlds.process_groups import FOR_LANES, keep_for, new_group, shared_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
@@ -396,7 +396,7 @@ class NcclLane(TorchLane):
     @cached_property
     def group(self) -> ProcessGroup:
         """The shared group. The first lane that needs it connects it, so all members must come here together."""
-        return shared_group("lanes", dist.get_process_group_ranks(self._for_cpu), self.timeout, self.device)
+        return shared_group(FOR_LANES, dist.get_process_group_ranks(self._for_cpu), self.timeout, self.device)
 
     def _send_as_a_job(self, send: Callable[[], Tensor]) -> Tensor:
         """Sends on the caller's stream, which would wait anyway.

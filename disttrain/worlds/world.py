@@ -355,6 +355,8 @@ class World(ABC):
 
     def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:
         """Returns the bytes that leave this host in a primitive; 0 for exchanges with peers, whose methods count them."""
+        if name == "broadcast" and x.is_cuda and self.has_nccl:
+            return self.hosts.along_a_chain(row_bytes(x))
         if name == "broadcast":
             return self.hosts.down_a_tree(row_bytes(x))
         takes_a_ring = name == "mean" or (name in ("gather", "scatter_mean") and x.is_cuda and self.has_nccl)

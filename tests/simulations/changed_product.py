@@ -49,6 +49,11 @@ def nobody_holds_a_jobs_arguments():
     SideStream.hold = lambda stream, lent: hold(stream, ())
 
 
+def nobody_takes_a_result_back():
+    assert callable(SideStream.take_back)
+    SideStream.take_back = lambda stream: None
+
+
 def the_proof_does_not_wait_for_fsdp():
     reduced = ReductionProof._reduced
 

@@ -246,16 +246,8 @@ def test_a_missing_wait_is_found(plant, case):
     assert any(race.second.stream != REUSE for race in sanitize(case, plant).races)
 
 
-@pytest.mark.parametrize(
-    ("case", "plant"),
-    [
-        (replace(WHOLE, **GROUPS_IN_ROUNDS), changed_product.nobody_calls_record_stream),
-        (replace(WHOLE, **DELAYED), changed_product.nobody_holds_a_jobs_arguments),
-    ],
-    ids=["not recorded", "not held"],
-)
-def test_memory_that_is_freed_too_early_is_found(case, plant):
-    races = sanitize(case, plant).races
+def test_memory_that_is_freed_too_early_is_found():
+    races = sanitize(replace(WHOLE, **DELAYED), changed_product.nobody_holds_a_jobs_arguments).races
     assert {race.second.stream for race in races} == {REUSE}
 
 

@@ -1,13 +1,17 @@
 """The instrument counts what a step holds of a GPU: memory, communicators, contexts, and messages that are not aligned."""
 
 import threading
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
 import torch
 import torch.distributed as dist
 
-from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, measure
+from disttrain.tools.planning.messages import temporary_bytes
+from disttrain.tools.programs.exchanges import SwitchableDDP, SwitchableFSDP
+from disttrain.tools.programs.trial import STRATEGIES
+from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, measure, model as stand_in, training
 from simulations.benchmarks.gpu_step.__main__ import main
 from simulations.benchmarks.gpu_step.allocator import MIB
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
@@ -284,3 +288,58 @@ def test_it_shows_the_faults_of_release_0_4_0(tmp_path):
     assert [bool(result.communicators[each]) for each in result.own_communicators] == [False, True, True]
     assert result.counts.unaligned_bytes.total() >= result.counts.bytes_by("nccl", between_hosts=True)
     assert "lane 'deltas'" in measure(Case(strategy="co2", settings={"period": 2}), [], checkout).threads_on_other_gpus
+
+
+# --- the product's promises --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model", "sharded"), [("llama-1b", False), ("llama-8b", True)])
+def test_quantized_reserves_little_more_than_torch_and_as_much_as_planned(model, sharded):
+    links = [1, 10, 100]
+    ours = measure(Case(model, sharded=sharded, strategy="quantized"), links).memory
+    leanest = measure(Case(model, sharded=sharded, strategy=TORCH if sharded else PLAIN_DDP), links).memory
+    planned = temporary_bytes(round(ours.parameters) * (8 if sharded else 1), 8, sharded)
+    for link in links:
+        above = ours.reserved[link].total() - leanest.reserved[link].total()
+        assert above <= 1.5 * ours.parameters
+        assert planned == pytest.approx(above, rel=0.25)
+
+
+@pytest.mark.parametrize("sharded", [False, True], ids=["whole", "sharded"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"strategy": "quantized", "settings": {"delay": 1}},
+        {"strategy": "auto", "settings": {"link": "1Gbit", "step_time": 0.2, "adapts": False}, "steps": 10},
+        {"strategy": "co2", "settings": {"period": 2}},
+    ],
+    ids=lambda options: options["strategy"],
+)
+def test_a_strategy_connects_two_communicators_at_most_and_touches_only_its_own_gpu(options, sharded):
+    result = measure(Case(gpus=2, sharded=sharded, **options), links=[])
+    assert len(result.own_communicators) <= 2
+    assert not result.threads_on_other_gpus
+
+
+@pytest.mark.parametrize("sharded", [False, True], ids=["whole", "sharded"])
+def test_all_turns_of_a_profile_share_two_communicators(sharded):
+    def run():
+        connect()
+        case = Case(gpus=2, sharded=sharded)
+        model = stand_in.build(case.shapes, 1, num_shards=2 if sharded else 1)
+        if sharded:
+            training._shard(model, case)
+            switchable = SwitchableFSDP(model, lambda _: None)
+        else:
+            model = training._in_ddp(model, case)
+            switchable = SwitchableDDP(model, lambda _: None)
+            model.register_comm_hook(None, switchable.reduce)
+        for config in [*STRATEGIES.values()] * 2:
+            with ExitStack() as turn:
+                switchable.exchange_by(config, turn)
+                model(on_gpu()).backward()
+                model.zero_grad()
+        return [each.size for each in RECORDER.trace.communicators if each.is_ours]
+
+    assert on_the_machine(run) == [2, 2]

@@ -1,6 +1,8 @@
 """Our process groups beside a script's own, also where that has bound its default group to a GPU."""
 
+import gc
 import socket
+import threading
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -16,6 +18,7 @@ from disttrain.worlds.torch_world import timeout_of
 from tests.fake_cuda import CUDA
 from tests.fake_machine import Event
 from tests.fake_nccl import gpus_with_nccl
+from tests.waiting import wait_until
 
 slow = pytest.mark.slow
 VERSIONS = ["2.13.0", pytest.param("2.16.0", marks=slow)]
@@ -105,3 +108,27 @@ def test_the_fake_has_the_split_and_connects_at_once_from_2_15_on(launched):
     assert launched(2, careless, "2.16.0", None, {"device_id": CUDA}) == [None, None]
     assert launched(2, careless, "2.13.0", "shared", {}) == [None, None]
     assert "Duplicate GPU" in launched(2, careless, "2.15.0", "shared", {})[0]
+
+
+def trains_and_drops_a_model():
+    model = nn.parallel.DistributedDataParallel(nn.Linear(8, 8))
+    model.register_comm_hook(disttrain.CommHookState(model, "quantized"), disttrain.comm_hook)
+    model(torch.ones(1, 8)).sum().backward()
+
+
+def in_many_trials(world):
+    kept = world.lane("kept")
+    scripts = TorchWorld(dist.new_group()).group
+    threads = set(threading.enumerate())
+    groups = []
+    with patch("disttrain.worlds.job_queue.IDLE_SECONDS", 600), patch("disttrain.worlds.process.waiting.WARN_AFTER_SECONDS", 6e3):
+        for _ in range(3):
+            trains_and_drops_a_model()
+            wait_until(lambda: gc.collect() == 0 and set(threading.enumerate()) <= threads, seconds=20)
+            groups.append(len(dist.distributed_c10d._world.pg_map))
+    dist.barrier(scripts)
+    return groups, kept.gather(world.ids[None]).flatten().tolist()
+
+
+def test_the_groups_and_threads_of_dropped_models_go_and_all_others_stay(workers):
+    assert workers(2, in_many_trials) == [([4, 4, 4], [0, 1])] * 2

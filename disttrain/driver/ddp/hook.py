@@ -22,13 +22,14 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
 from disttrain.driver.routes.repeats import CURE_UNDER_DDP, RepeatedExchanges
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import rounds_of
+from disttrain.strategies.roles import DelegatesGradients, rounds_of
 from disttrain.worlds.coding_time import timed_event
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import Lane
@@ -73,6 +74,8 @@ class DDPRoute(GradientRoute):
         self, strategy: Strategy, parameters: Mapping[str, Tensor], ddp: DistributedDataParallel, undo: ExitStack | None = None
     ) -> None:
         assert isinstance(strategy.world, TorchWorld)
+        if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or rounds_of(strategy).group_size > 1:
+            refuse_other_accelerators(next(iter(parameters.values())).device)
         self._strategy = strategy
         self._world = strategy.world
         self._skips_buckets = getattr(ddp, "skip_all_reduce_unused_params", False)

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
+from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.routes.chosen import ChosenRoute
 from disttrain.driver.routes.delayed import DelayedRoute
@@ -56,6 +57,7 @@ def route_for_shards(
         proof = ReductionProof(switch, world.traffic, undo)
         if isinstance(strategy, DDP):
             return OwnAllReduce(module, strategy, shards, proof, undo)
+    refuse_other_accelerators(next(module.parameters()).device)
 
     def route_to(receiver: Strategy, undo: ExitStack) -> GradientRoute:
         if not delays_gradients(receiver):

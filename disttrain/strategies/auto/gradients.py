@@ -12,6 +12,7 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.compressed import CompressedConfig, QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig, GradientConfig
 from disttrain.worlds.process.memory import capacity_bytes
+from disttrain.worlds.process_groups import bytes_of_further_communicators
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -62,7 +63,8 @@ def compressed_bytes(layout: Layout, num_workers: int, group_size: int) -> dict[
 
 
 def has_room_for_the_delay(x: Tensor) -> bool:
-    """Whether the device of the parameters ``x [L, d]`` has the delay's memory, beside the most that a step has needed so far."""
+    """Whether the device of the parameters ``x [L, d]`` has the delay's memory, beside the most that torch has reserved."""
     if not x.is_cuda:
         return True
-    return DELAY_BYTES * x.numel() <= capacity_bytes(x.device) - torch.cuda.max_memory_allocated(x.device)
+    needed = DELAY_BYTES * x.numel() + bytes_of_further_communicators()
+    return needed <= capacity_bytes(x.device) - torch.cuda.max_memory_reserved(x.device)

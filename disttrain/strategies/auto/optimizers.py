@@ -1,7 +1,7 @@
 """Makes the workers' optimizer states equal, when ``auto`` changes from rounds to averaging gradients."""
 
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -18,11 +18,11 @@ def fingerprint(optimizer: Optimizer) -> int:
     return zlib.crc32(repr((type(optimizer).__name__, keys, shapes)).encode())
 
 
-def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
+def copy_first_state(optimizers: Sequence[Optimizer], world: World, broadcast_: Callable[[Tensor], None]) -> None:
     """Gives all workers worker 0's state. A mean would ruin some states, such as a basis.
 
     This is a blocking collective. ``optimizers`` has one optimizer for each worker of this process, or a single one whose states
-    have a row for each worker.
+    have a row for each worker. ``broadcast_`` overwrites rows ``[L, d]`` by worker 0's.
     """
     if len(optimizers) == len(world.ids):
         by_state = list(zip(*map(_states, optimizers), strict=True))
@@ -31,9 +31,10 @@ def copy_first_state(optimizers: Sequence[Optimizer], world: World) -> None:
     for rows in by_state:
         if not rows[0].numel():  # a shard may be empty
             continue
-        first = world.broadcast(torch.stack(rows).reshape(len(rows), -1))
+        flat = torch.stack(rows).reshape(len(rows), -1)
+        broadcast_(flat)
         for row in rows:
-            row.copy_(first.view(row.shape))
+            row.copy_(flat[0].view(row.shape))
 
 
 def _states(optimizer: Optimizer) -> Iterator[Tensor]:

@@ -1,13 +1,23 @@
-"""Makes the workers of ``auto`` equal, as they must be to average gradients."""
+"""Makes the workers of ``auto`` equal, as they must be to average gradients.
 
+That sends whole weights and optimizer states. They travel in pieces, and a broadcast reaches each host only once.
+"""
+
+from collections.abc import Sequence
 from functools import cached_property
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.strategies.auto import optimizers
 from disttrain.strategies.roles import Shards
 from disttrain.strategies.thin_link.strategy import ThinLink
+from disttrain.worlds.part_owners import PartOwners, lanes_across, lanes_inside
 from disttrain.worlds.world import Lane
+
+PIECE_ENTRIES = 2**24
+"""The most entries of a message. That bounds its copies on a GPU, and the pinned buffer that a lane keeps for gloo."""
 
 
 class ReplicaPeers:
@@ -35,18 +45,55 @@ class ReplicaPeers:
         return self.shards.world.lane("changes", in_step=True)
 
     def average_weights(self) -> None:
-        x = self._rounds.x
-        x.copy_(self.lane.mean(x))
+        for piece in _pieces_of(self._rounds.x):
+            piece.copy_(self.lane.mean(piece))
 
     def broadcast_weights(self) -> None:
         """Gives all workers worker 0's weights. Different processors round differently, so even replicas drift apart."""
-        x = self._rounds.x
-        x.copy_(self.lane.broadcast(x))
+        self._broadcast_(self._rounds.x)
 
     def broadcast_optimizer_state(self) -> None:
-        optimizers.copy_first_state(self.optimizers, self.lane)
+        optimizers.copy_first_state(self.optimizers, self.lane, self._broadcast_)
+
+    def _broadcast_(self, x: Tensor) -> None:
+        for piece in _pieces_of(x):
+            piece.copy_(self._of_worker_0(piece))
+
+    def _of_worker_0(self, piece: Tensor) -> Tensor:
+        world = self._rounds.world
+        if self.shards is not None:  # each process sends its own shard, to one peer in each host
+            return self.lane.broadcast(piece)
+        if world.has_nccl and world.device.type == "cuda":  # its chain enters each host once, and DDP has connected it already
+            return world.broadcast(piece.to(world.device))
+        if world.hosts.group_size > 1 and piece.shape[1] >= world.hosts.group_size:
+            return self._broadcast_by_parts(piece)
+        return self.lane.broadcast(piece)
+
+    def _broadcast_by_parts(self, piece: Tensor) -> Tensor:
+        """Lets each worker of the first host send a part. gloo's own tree would cross the link once for each worker."""
+        owners = self._owners
+        (inside,) = owners.inside
+        ((place, across),) = owners.across.items()
+        if across.rank == 0:
+            piece = inside.broadcast(piece)
+        entries = piece.shape[1]
+        parts = torch.nn.functional.pad(piece, (0, -entries % owners.size)).chunk(owners.size, dim=1)
+        return inside.gather(across.broadcast(parts[place])).flatten(1)[:, :entries]
+
+    @cached_property
+    def _owners(self) -> PartOwners:
+        """Created at first use, which all workers reach in the same step."""
+        world = self._rounds.world
+        size = world.hosts.group_size
+        inside = lanes_inside(world, size, "changes", in_step=False)
+        across = lanes_across(world, size, "changes", in_step=False)
+        return PartOwners(inside, across, size)
 
     @property
     def optimizers_fingerprint(self) -> int:
         """A hash that must be equal on all workers for :meth:`broadcast_optimizer_state`."""
         return optimizers.fingerprint(self.optimizers[0]) if self.optimizers else 0
+
+
+def _pieces_of(x: Tensor) -> Sequence[Tensor]:
+    return x.split(PIECE_ENTRIES, dim=1)

@@ -35,12 +35,14 @@ from disttrain.tools.planning.messages import (
     bucket_bytes,
     group_size_of,
     messages_of,
+    num_communicators,
     sends_by_parts,
     temporary_bytes,
     times_as_many_bytes,
 )
 from disttrain.tools.planning.prediction import BACKWARD_SHARE, Link, Rehearsal, RunTimes, rehearse, stand_in
 from disttrain.worlds.hosts import Hosts
+from disttrain.worlds.process_groups import COMMUNICATOR_BYTES
 
 ALONE = "one machine alone"
 BUILT_IN = {Steps.PROPORTIONAL: "sgd", Steps.NORMALISED: "adamw", Steps.ISOTROPIC: "muon"}
@@ -102,7 +104,11 @@ class ForecastInputs(NamedTuple):
     @property
     def has_room_for_the_delay(self) -> bool:
         own = self.layout.numel // (self.devices if self.is_sharded else 1)
-        return self.spare_bytes is None or DELAY_BYTES * own <= self.spare_bytes
+        needed = DELAY_BYTES * own + COMMUNICATOR_BYTES * self.communicators_of(CONFIGS[Gradients.LATE])
+        return self.spare_bytes is None or needed <= self.spare_bytes
+
+    def communicators_of(self, config: StrategyConfig | None) -> int:
+        return num_communicators(config, len(self.workers), self.host)
 
     @property
     def host(self) -> Host:

@@ -144,7 +144,10 @@ def plan(
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
     among, own = compared(config, situation, subject.frozen_bytes)
-    rows = [row(each, subject.memory.total, each in own) for each in among + own]
+    rows = [
+        row(each, subject.memory.with_communicators(situation.communicators_of(each.strategy)).total, each in own)
+        for each in among + own
+    ]
     if config.is_sharded:
         totals = (memory_of_a_device(subject.memory, loaded, situation, each).total for each in among + own)
         rows = [(*cells[:-2], readable_bytes(total), cells[-1]) for cells, total in zip(rows, totals, strict=True)]
@@ -197,6 +200,7 @@ def _show_memory(
     else:
         is_as_configured = taken.strategy == loaded.config.strategy and num_workers > 1
         needs = memory.with_strategy(taken.title + ", as in the config" * is_as_configured, taken.memory_bytes)
+        needs = needs.with_communicators(situation.communicators_of(taken.strategy))
         needs.show(display, capacity, num_workers * situation.devices, kind="device" if situation.devices > 1 else "worker")
     if capacity is not None and needs.with_reserve > capacity:
         if not situation.is_sharded:

@@ -19,6 +19,7 @@ from disttrain.tools.planning import activations
 from disttrain.tools.planning.messages import temporary_bytes
 from disttrain.tools.planning.trial import Trial
 from disttrain.training.builtin_loop.footprint import divided, gathered_bytes, kept_bytes
+from disttrain.worlds.process_groups import COMMUNICATOR_BYTES
 
 RESERVE_SHARE, RESERVE_BYTES = 0.1, 1_000_000_000
 """The reserve for fragmentation, and for the libraries themselves, such as CUDA's context."""
@@ -67,6 +68,8 @@ class MemoryEstimate(NamedTuple):
             for name, (size, origin) in self.parts.items()
             if name != "activations"
         }
+        if "nccl" in parts:  # every device has all of that
+            parts["nccl"] = self.parts["nccl"]
         if self.by_parts:
             parts["message"] = MemoryItem(temporary_bytes(self.by_parts, devices, is_sharded=True), "estimated: its temporaries")
         parts["gathered"] = MemoryItem(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
@@ -91,9 +94,18 @@ class MemoryEstimate(NamedTuple):
         return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
 
     def with_strategy(self, name: str, size: int) -> "MemoryEstimate":
+        return self._with_part("strategy", MemoryItem(size, f"estimated for {name}"))
+
+    def with_communicators(self, number: int) -> "MemoryEstimate":
+        if not number:
+            return self
+        origin = f"assumed: {readable_bytes(COMMUNICATOR_BYTES)} for each communicator of the strategy"
+        return self._with_part("nccl", MemoryItem(number * COMMUNICATOR_BYTES, origin))
+
+    def _with_part(self, name: str, item: MemoryItem) -> "MemoryEstimate":
         parts = dict(self.parts)
         last = {"activations": parts.pop("activations")}
-        return self._replace(parts=parts | {"strategy": MemoryItem(size, f"estimated for {name}")} | last)
+        return self._replace(parts=parts | {name: item} | last)
 
     def verdict(self, capacity: int) -> str:
         """Says whether all fits into ``capacity`` bytes, with a reserve."""

@@ -21,9 +21,10 @@ from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.tools.planning.host import Host
 from disttrain.tools.planning.prediction import Portion, buckets, portions_of
+from disttrain.worlds.process_groups import MOST_COMMUNICATORS
 
-CODING_BYTES, JOINING_BYTES = 30, 8
-"""The temporary memory for each entry of a process's part of a message, and of a whole message that a group cuts and joins."""
+CODING_BYTES, JOINING_BYTES = 40, 8
+"""The reserved memory for each entry of a process's part of a message, and of a whole message that a group cuts and joins."""
 PIECE_BYTES = 12
 """The temporaries of coding alone, for each entry of a piece."""
 
@@ -55,6 +56,15 @@ def num_parts_of(config: StrategyConfig, host: Host) -> int:
 def sends_by_parts(config: StrategyConfig, host: Host) -> bool:
     """Returns whether each process exchanges its own part of the gradients: see `compression/by_parts.py`."""
     return isinstance(config, InGroupsConfig) and (host.is_sharded or group_size_of(config, host) > 1)
+
+
+def num_communicators(config: StrategyConfig | None, num_hosts: int, host: Host) -> int:
+    """Returns how many communicators of nccl a strategy connects on each GPU, beside those of DDP or FSDP."""
+    if config is None or not host.has_gpus or num_hosts * host.workers == 1:
+        return 0
+    if isinstance(config, InGroupsConfig):
+        return MOST_COMMUNICATORS if sends_by_parts(config, host) else 1
+    return 1 if group_size_of(config, host) > 1 else 0  # rounds cross the link by gloo
 
 
 def _senders(config: StrategyConfig, num_hosts: int, host: Host) -> int:

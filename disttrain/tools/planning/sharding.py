@@ -55,6 +55,7 @@ def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: For
         has_no_strategy = is_plain_fsdp(loaded, num_workers)
     if has_no_strategy:
         return memory
+    memory = memory.with_communicators(situation._replace(is_sharded=True).communicators_of(strategy))
     if isinstance(strategy, InGroupsConfig) and not is_auto:
         sharded = forecast(strategy.model_copy(update={"group_size": None}), situation._replace(is_sharded=True))
         return memory.with_strategy(taken.title, sharded.memory_bytes)._replace(by_parts=situation.layout.numel)

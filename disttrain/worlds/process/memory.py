@@ -39,6 +39,7 @@ def peak_memory_bytes(device: torch.device) -> int | None:
 
 def reset_peak_memory(device: torch.device) -> None:
     if device.type == "cuda":
+        torch.cuda.empty_cache()  # or the new peak would begin with all that was ever reserved
         torch.cuda.reset_peak_memory_stats(device)
         return
     with suppress(OSError):  # only Linux can
@@ -46,14 +47,22 @@ def reset_peak_memory(device: torch.device) -> None:
 
 
 def peak_since_reset(device: torch.device) -> int | None:
-    """Like :func:`peak_memory_bytes`, since :func:`reset_peak_memory`."""
+    """Returns the peak since :func:`reset_peak_memory`: of this process on a CPU, and of all that is taken of a GPU."""
     if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device)
+        return torch.cuda.max_memory_reserved(device) + _bytes_outside_torch(device)
     with suppress(OSError):
         for line in Path("/proc/self/status").read_text().splitlines():
             if line.startswith("VmHWM:"):
                 return 1024 * int(line.split()[1])
     return None
+
+
+def _bytes_outside_torch(device: torch.device) -> int:
+    """Returns what torch's allocator does not know of a GPU's used memory, such as communicators and CUDA's context."""
+    if shares_memory_with_cpu(device):  # the driver would count all programs, and the page cache
+        return 0
+    free, total = torch.cuda.mem_get_info(device)
+    return max(0, total - free - torch.cuda.memory_reserved(device))
 
 
 def shares_memory_with_cpu(device: torch.device) -> bool:

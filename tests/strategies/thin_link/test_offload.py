@@ -103,7 +103,7 @@ def test_a_gpu_that_shares_the_cpus_memory_has_the_page_cache_too_and_offloads_n
     with FakeCuda(free_bytes=0):  # the page cache has filled what was free
         unasked, forced = (begun_strategy(ThinLinkConfig(offload=offload)) for offload in (None, True))
         assert available_bytes(unasked.x.device) == 2**20
-        monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda device: 0)
+        monkeypatch.setattr(torch.cuda, "max_memory_reserved", lambda device: 0)
         assert has_room_for_the_delay(unasked.x)
         assert (unasked.state_device, unasked.warning) == (None, "")
         assert "offload=true frees nothing" in forced.warning

@@ -11,6 +11,7 @@ from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast, fo
 from disttrain.tools.planning.command import advice
 from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.sharding import forecasts_of_fsdp
+from disttrain.worlds.process_groups import COMMUNICATOR_BYTES
 from tests.tools.planning.plans import planned
 from tests.training.small_run import write_config
 
@@ -155,7 +156,7 @@ def test_mistakes_are_named(capsys, tmp_path, arguments, complaint):
 
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_the_delay_is_advised_only_where_its_memory_fits(is_sharded):
-    needed = 12 * BILLION // (8 if is_sharded else 1)
+    needed = 12 * BILLION // (8 if is_sharded else 1) + 2 * COMMUNICATOR_BYTES
     roomy, tight = (cluster(1, step=2.0, is_sharded=is_sharded, spare_bytes=round(share * needed)) for share in (1.1, 0.9))
     assert forecast_to_take(roomy).strategy.delay == 1
     assert forecast_to_take(tight).title == "quantized bits=2"

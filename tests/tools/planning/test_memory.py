@@ -106,3 +106,15 @@ def test_the_total_is_near_the_peak_of_a_real_step():
     command = [sys.executable, "-m", "simulations.checks.check_memory", "all_weights", "lora_checkpointing", "plm"]
     rows = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()[1:]
     assert [0.9 < float(row.split()[-1]) < 1.3 for row in rows] == [True] * 3, rows
+
+
+@pytest.mark.parametrize(
+    ("settings", "size"),
+    [([], "600"), (["--devices", "4"], "1.2"), (["--devices", "4", "training.sharding=fsdp"], "1.2")],
+    ids=["lone GPUs", "hosts", "sharded hosts"],
+)
+def test_a_plan_for_gpus_counts_the_strategys_communicators_on_every_device(tmp_path, capsys, settings, size):
+    options = ["--step-time", "1s", "--memory", "24GB", "launch.emulated_step_time=null", "strategy.name=quantized", *settings]
+    code, out, error = planned(capsys, write_config(tmp_path), *options)
+    assert not code, error
+    assert re.search(rf"nccl\W+{size}", out), out
