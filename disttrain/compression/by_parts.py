@@ -13,6 +13,7 @@ and a GPU codes one message while another is on the link.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from torch import Tensor
@@ -117,7 +118,8 @@ class MessagePipeline(ABC):
             return
         message, gradients, flights = self._in_flight
         self._in_flight = None
-        self._write(message, gradients, {place: flight.take() for place, flight in flights.items()})
+        with ExitStack() as reading:
+            self._write(message, gradients, {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()})
 
     @abstractmethod
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:

@@ -322,7 +322,7 @@ class World(ABC):
 
     @abstractmethod
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> "Lane":
-        """Creates a separate channel for messages, independent of all others. Every worker must call it, in the same order.
+        """Creates a separate channel for messages, with its own order of jobs. Every worker must call it, in the same order.
 
         Args:
             name: names the lane in traces and error messages.
@@ -355,6 +355,8 @@ class World(ABC):
 
     def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:
         """Returns the bytes that leave this host in a primitive; 0 for exchanges with peers, whose methods count them."""
+        if name == "broadcast" and x.is_cuda and self.has_nccl:
+            return self.hosts.along_a_chain(row_bytes(x))
         if name == "broadcast":
             return self.hosts.down_a_tree(row_bytes(x))
         takes_a_ring = name == "mean" or (name in ("gather", "scatter_mean") and x.is_cuda and self.has_nccl)
@@ -417,7 +419,8 @@ class Lane(World):
     def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Like :meth:`start`, for a job that needs nothing of the one before. A GPU may code one while it sends the other.
 
-        Take the results of such jobs before the lane gets any other.
+        Take the results of such jobs before the lane gets any other. Read large ones by ``InFlight.borrowed``, or a GPU
+        reserves memory for all that the host has launched ahead of it.
         """
         return self.start(job, *arguments)
 

@@ -44,6 +44,16 @@ def nobody_calls_record_stream():
     side_stream._keep = lambda tensors, stream: None
 
 
+def nobody_holds_a_jobs_arguments():
+    hold = SideStream.hold
+    SideStream.hold = lambda stream, lent: hold(stream, ())
+
+
+def nobody_takes_a_result_back():
+    assert callable(SideStream.take_back)
+    SideStream.take_back = lambda stream: None
+
+
 def the_proof_does_not_wait_for_fsdp():
     reduced = ReductionProof._reduced
 
