@@ -119,7 +119,9 @@ class MessagePipeline(ABC):
         message, gradients, flights = self._in_flight
         self._in_flight = None
         with ExitStack() as reading:
-            self._write(message, gradients, {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()})
+            self._write(
+                message, gradients, {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()}
+            )
 
     @abstractmethod
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:

@@ -83,6 +83,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         self._relays_parts = True  # whether a sharded worker whose leader sends for it may take two phases
         self._packing = packing_for(config)
         self._saved_group_size: int | None = None
+        self._saved_packing: Packing | None = None
 
     def arrange(self, group_size: int) -> None:
         super().arrange(group_size)
@@ -287,6 +288,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         self._relays_parts = bool(saved.get("relays_parts"))
         joins = self._saved_group_size == 1 or saved.get("joins")
         self._packing = Packing.TILES if saved.get("tiles") else Packing.BY_WIDTH if joins else Packing.APART
+        self._saved_packing = self._packing
         if (self._relays_parts, self._packing) != before:
             self._lay_out_states()
         super().rearrange(saved)
@@ -305,14 +307,17 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         """Copies the saved states. If they were cut into other parts, it joins them to whole parameters and cuts them anew."""
         size = self._saved_group_size or self.group_size  # of the saved run's groups
         mean = self.mean
-        are_tiles = self._packing is Packing.TILES
-        is_sharded = not self.world.part.has_all_rows  # its states were restored by parameter, and fit already
+        packing = self._saved_packing or self._packing
+        are_tiles = packing is Packing.TILES
+        part = self.world.part
+        is_sharded = part.is_joined or not part.has_all_rows  # its states were restored by parameter, and fit already
         if size == self.group_size == 1 and (is_sharded or not are_tiles):
             mean.adopt(saved)
             return
         servers = len(saved) // size if SERVER_ERROR in without_index(saved[0]) else 1
         # This is how the saved run has joined the parameters, and cut them into parts.
-        packing = self._packing if are_tiles or size > 1 else Packing.APART
+        if size == 1 and not are_tiles:
+            packing = Packing.APART
         stacking = plan_for(self.config, self.layout, self.layout, size, servers, packing)
         rule = self.config.feedback
         has_all = without_index(saved[0]).keys() >= {*rule.local, *rule.shared}

@@ -114,8 +114,9 @@ class InFlight:
         if self._held is not None:
             self._held.release()
         self._taken = True
-        check_lent(name_of(self.job), self._lent)
-        self._lent = []
+        if self._lent:
+            check_lent(name_of(self.job), self._lent)
+            self._lent = []
         if self.after_take is not None:
             self.after_take()
         return result
@@ -163,7 +164,8 @@ class InFlight:
             traffic.end_wait(wait)
             try:
                 result, ready = done.result()
-                check_lent(name_of(job), lent)
+                if lent:
+                    check_lent(name_of(job), lent)
             except BaseException as error:  # what is raised here would only be logged, and DDP would wait for ever
                 ours.set_exception(error)
             else:

@@ -6,7 +6,8 @@ from unittest.mock import patch
 import torch
 
 from disttrain.compression import stacks
-from disttrain.compression.grouped_mean import Packing
+from disttrain.compression.compact_error import COMPACT_KINDS, add_error_
+from disttrain.compression.grouped_mean import GroupedMean, Packing
 from disttrain.compression.tiles import plan
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
@@ -50,3 +51,29 @@ def mean_of(strategy, gradients, portions=None):
     assert strategy.before_step()
     assert torch.equal(gradients, gradients[:1].expand_as(gradients))
     return gradients[0]
+
+
+def entries_of(strategy):
+    """Returns each kind of a simulation's states in the parameters' order. It finds their places by sending numbers there."""
+    layout, mean = strategy.layout, strategy.mean
+    numbers = {unit.name: unit.flat(torch.arange(1.0, layout.d + 1)[None]) for unit in layout.units}
+    if isinstance(mean, GroupedMean):
+        means = mean.means
+        places = {stack.name: mean.stacking.parts(stack).cut(stack.read(numbers))[0] for stack in mean.stacking.stacks}
+    else:
+        means = {0: mean}
+        places = numbers
+    found = {}
+    for place, own in means.items():
+        for unit in (unit for unit in own.layout.units if unit.numel):
+            slices = own.compressor.parts(unit.shape, own.world.size)
+            for kind, state in own.memory.of(unit).items():
+                held = slices if "server" in kind else unit
+                values = state
+                if kind in COMPACT_KINDS:
+                    values = torch.zeros(len(state), held.numel)
+                    add_error_(values, state.clone(), held.shape, compressor=own.compressor)
+                if "server" in kind:
+                    values = slices.join(values)[None]
+                found.setdefault(kind, torch.zeros(len(values), layout.d + 1))[:, places[unit.name][place].long()] = values
+    return {kind: values[:, 1:] for kind, values in found.items()}

@@ -5,9 +5,11 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, CompactEF14, NoFeedback, RowColumn
-from disttrain.compression.compact_error import CODE, COMPACT_ERROR, add_error_
+from disttrain.compression.compact_error import COMPACT_ERROR
+from disttrain.compression.tiles.compressor import RowColumnInTiles
 from disttrain.strategies import ThinLinkConfig
 from tests.compression.drive import begun, step
+from tests.compression.small_stacks import entries_of
 from tests.compression.vectors import gaussian
 
 SHAPES = st.sampled_from([(64, 64), (37, 50), (300, 8), (6, 400), (3, 4, 40)])
@@ -26,23 +28,30 @@ def gradients(steps, n, shape, seed):
     return (gaussian(steps, n, rows, columns, seed=seed, dtype=torch.float32) * sizes).flatten(2)
 
 
-def errors_of(strategy, shape):
-    errors = torch.zeros_like(strategy.x)
-    add_error_(errors, strategy.local[COMPACT_ERROR], shape)
-    return errors
+def errors_of(strategy):
+    return entries_of(strategy)[COMPACT_ERROR]
+
+
+def rounded(strategy, x, bits):
+    [unit] = strategy.layout.units
+    result = torch.empty_like(x)
+    for stack in strategy.mean.stacking.stacks:
+        coder = RowColumnInTiles(bits=bits).for_shape(stack.shape)
+        stack.write({unit.name: result}, coder.decode(coder.encode(stack.read({unit.name: x})), stack.numel))
+    return result
 
 
 @few
 @given(shape=SHAPES, n=st.integers(1, 4), decay=st.sampled_from([0.8, 1.0]), seed=st.integers(0, 2**32))
 def test_it_is_the_plain_rule_with_a_rounded_error(shape, n, decay, seed):
-    strategy, sent, kept = strategy_of(n, shape, CompactEF14(decay=decay)), RowColumn().for_shape(shape), CODE.for_shape(shape)
+    strategy = strategy_of(n, shape, CompactEF14(decay=decay))
     error = torch.zeros_like(strategy.x)
     for g in gradients(4, n, shape, seed):
         x = g + decay * error
-        q = sent.decode(sent.encode(x), x.shape[1])
-        error = kept.decode(kept.encode(x - q), x.shape[1])
+        q = rounded(strategy, x, bits=2)
+        error = rounded(strategy, x - q, bits=4)
         torch.testing.assert_close(step(strategy, g), q.mean(0))
-        assert torch.equal(errors_of(strategy, shape), error)
+        assert torch.equal(errors_of(strategy), error)
 
 
 @few

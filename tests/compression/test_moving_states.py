@@ -6,40 +6,13 @@ from torch import nn
 
 import disttrain
 from disttrain.compression import EF14, Int8, RowColumn
-from disttrain.compression.compact_error import COMPACT_KINDS, add_error_
-from disttrain.compression.grouped_mean import GroupedMean
+from disttrain.compression.compact_error import COMPACT_KINDS
 from disttrain.strategies import CompressedConfig, EControlConfig, EF21Config, QuantizedConfig
 from disttrain.strategies.restoring import restore_states
 from disttrain.worlds import StackedWorld
-from tests.compression.small_stacks import SHAPES, begun, drawn, layout_of, mean_of, small_stacks, without_tiles
+from tests.compression.small_stacks import SHAPES, begun, drawn, entries_of, layout_of, mean_of, small_stacks, without_tiles
 
 CONFIGS = {"econtrol": EControlConfig(), "ef21": EF21Config(), "two bits": QuantizedConfig(bits=2)}
-
-
-def entries_of(strategy):
-    """Returns each kind of a simulation's states in the parameters' order. It finds their places by sending numbers there."""
-    layout, mean = strategy.layout, strategy.mean
-    numbers = {unit.name: unit.flat(torch.arange(1.0, layout.d + 1)[None]) for unit in layout.units}
-    if isinstance(mean, GroupedMean):
-        means = mean.means
-        places = {stack.name: mean.stacking.parts(stack).cut(stack.read(numbers))[0] for stack in mean.stacking.stacks}
-    else:
-        means = {0: mean}
-        places = numbers
-    found = {}
-    for place, own in means.items():
-        for unit in (unit for unit in own.layout.units if unit.numel):
-            slices = own.compressor.parts(unit.shape, own.world.size)
-            for kind, state in own.memory.of(unit).items():
-                held = slices if "server" in kind else unit
-                values = state
-                if kind in COMPACT_KINDS:
-                    values = torch.zeros(len(state), held.numel)
-                    add_error_(values, state.clone(), held.shape, compressor=own.compressor)
-                if "server" in kind:
-                    values = slices.join(values)[None]
-                found.setdefault(kind, torch.zeros(len(values), layout.d + 1))[:, places[unit.name][place].long()] = values
-    return {kind: values[:, 1:] for kind, values in found.items()}
 
 
 def resumed(old, config):

@@ -16,14 +16,15 @@ from tests.reference.econtrol_hook import econtrol_hook
 
 def trained(world, compressor, is_attached):
     torch.manual_seed(0)
-    model = DistributedDataParallel(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 128), nn.Linear(128, 8)))
+    # Each matrix is one tile, so tiles have the scales that the hook gives each parameter.
+    model = DistributedDataParallel(nn.Sequential(nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 128), nn.Linear(128, 128)))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
     if is_attached:
         with patch.dict(compressors._classes, signs=Signs):  # later tests use this process too
             exchange = disttrain.attach(model, optimizer, "econtrol", compressor=compressor)
     else:
         model.register_comm_hook((compressor, {}), econtrol_hook)
-    for x in gaussian(50, 16, 64, seed=world.rank, dtype=torch.float32):
+    for x in gaussian(50, 16, 128, seed=world.rank, dtype=torch.float32):
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()

@@ -9,6 +9,7 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import EF14, EF21, EF21SGDM, CompactEF14, EControl, Identity, Int8, PowerSGD, RowColumn, spikes
 from disttrain.compression.spikes import NORM_LIMIT
 from tests.compression.drive import begun, step
+from tests.compression.small_stacks import entries_of
 from tests.compression.vectors import gaussian
 
 N, SHAPES = 4, [(64, 64), (8, 32), (8, 32), 24]
@@ -64,13 +65,8 @@ def feedback_states(strategy):
 
 def gap_between_the_estimates(strategy):
     """The mean of the workers' estimates, less the shared one and what the servers have not sent yet."""
-    states = strategy.local | strategy.shared
-    suffix = "" if "estimate" in states else ".0"
-    gap = states[f"estimate{suffix}"].mean(0) - states[f"mean_estimate{suffix}"][0]
-    if "server_error" in states:
-        cuts = [strategy.config.compressor.parts(unit.shape, N) for unit in strategy.layout.units]
-        errors = states["server_error"].split([parts.numel for parts in cuts], dim=1)
-        gap -= torch.cat([parts.join(each) for parts, each in zip(cuts, errors, strict=True)])
+    states = entries_of(strategy)
+    gap = states["estimate"].mean(0) - states["mean_estimate"] - states.get("server_error", 0)
     return gap.abs().max()
 
 
@@ -120,13 +116,17 @@ def test_power_sgd_keeps_its_factors_and_errors_through_a_spike():
 
 
 @pytest.mark.parametrize("rule", ["econtrol", "a user's"])
-def test_beside_a_nan_the_other_parameters_advance_unless_the_rule_is_a_users(rule):
-    strategy, g = strategy_of(rule), gradient(0)
+@pytest.mark.parametrize(
+    ("exchange", "are_apart"), [("int8", [True] * 3), ("gather", [False, False, True])], ids=["apart", "tiles"]
+)
+def test_beside_a_nan_the_other_parameters_advance_unless_the_rule_is_a_users(rule, exchange, are_apart):
+    """The three matrices share one stack of tiles."""
+    strategy, g = strategy_of(rule, exchange), gradient(0)
     g[2, 0] = torch.nan
     assert step(strategy, g) is None
-    first, *others = (unit.flat(strategy.local["estimate"]).any() for unit in strategy.layout.units)
+    first, *others = (unit.flat(entries_of(strategy)["estimate"]).any() for unit in strategy.layout.units)
     assert not first
-    assert others == [rule == "econtrol"] * 3
+    assert others == [is_apart and rule == "econtrol" for is_apart in are_apart]
 
 
 @every_rule
@@ -158,7 +158,7 @@ def test_a_parameter_may_exceed_its_limit_while_it_stays_below_the_norm_of_all(p
     unit = strategy.layout.units[place]
     unit.flat(g).copy_(unit.flat(g).sign())
     step(strategy, g)
-    before = unit.flat(strategy.local["error"]).clone()
+    before = unit.flat(entries_of(strategy)["error"]).clone()
     unit.flat(g).mul_(factor * 1.001)
     step(strategy, g)
-    assert torch.equal(unit.flat(strategy.local["error"]), before) != is_kept
+    assert torch.equal(unit.flat(entries_of(strategy)["error"]), before) != is_kept

@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from disttrain.compression.compressed_mean import CompressedMean
-from disttrain.compression.grouped_mean import stacking_for
+from disttrain.compression.tiles.compressor import RowColumnInTiles
+from disttrain.compression.tiles.plan import Tiling
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
@@ -218,10 +219,11 @@ def recorded(world, reducer):
 @pytest.mark.parametrize(("hosts", "reducer"), [(2, "gather"), pytest.param(3, "two_phase", marks=slow)])
 def test_the_peers_compute_what_the_rows_of_a_simulation_do(workers, hosts, reducer):
     found, config = workers(2 * hosts, recorded, reducer), EControlConfig(reducer=reducer)
+    config = config.model_copy(update={"compressor": RowColumnInTiles(bits=2)})
     for place in range(2):
         layout, world, mean = found[place][0], StackedWorld(hosts), CompressedMean(config)
         with small_stacks(2**9):
-            stacking = stacking_for(config, layout, lay_out(list(Model().named_parameters())), 1, hosts if hosts > 2 else 1)
+            stacking = Tiling(layout, lay_out(list(Model().named_parameters())), 1, hosts if hosts > 2 else 1, bits=2)
         assert len(stacking.messages) > 3
         mean.begin(stacking.part_layout, world, torch.float32, torch.device("cpu"), 0)
         for step in range(3):

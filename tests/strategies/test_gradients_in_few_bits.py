@@ -67,7 +67,8 @@ def test_what_a_group_sends_grows_neither_with_its_members_nor_with_the_groups()
         return 8 * strategy.mean.wire_bytes / layout.numel
 
     assert bits(2, 4) == pytest.approx(bits(2, 1), rel=0.01)
-    assert bits(8, 2) < 2 * bits(2, 1) < 4.2
+    assert bits(8, 2) < 2 * bits(2, 1)
+    assert bits(2, 1) == pytest.approx(2 + 16 / 256 + 8 / 128, abs=0.001)  # the scales of the largest tiles
 
 
 # --- the delay -------------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from disttrain.integrations.choice import chosen
 from disttrain.strategies import QuantizedConfig
 from disttrain.strategies.auto import chooser
 from disttrain.strategies.auto.gradients import CONFIGS, WITH_FULL_ERRORS, Gradients
+from tests.compression.small_stacks import without_tiles
 from tests.driver.loops import logged
 from tests.integrations.sites import loss_of
 from tests.strategies.loops import Loop, engine_of, gradients_for
@@ -110,11 +111,11 @@ def test_auto_makes_rounds_if_any_worker_lacks_the_memory_for_the_delay(workers)
 
 def resuming_0_3_0(world):
     """The state is made as that release made it: with a full error, without limits, and with its number of the way."""
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, without_tiles():
         patch.setitem(CONFIGS, Gradients.LATE, WITH_FULL_ERRORS[Gradients.LATE])
         first, again = (Loop(world, "auto", **THIN_LINK) for _ in range(2))
         first.train(range(8))
-    state = copy.deepcopy(first.exchange.state_dict())
+        state = copy.deepcopy(first.exchange.state_dict())
     del state["strategy"]["gradients.norm_limit"]
     state["driver"]["arrangement"] = {"group_size": 1, "gradients": 3, "may_compress": 1}
     again.module.load_state_dict(first.module.state_dict())

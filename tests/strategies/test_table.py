@@ -21,6 +21,7 @@ from disttrain.strategies import strategies
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.worlds import StackedWorld
 from docs.write_compatibility import PAGE
+from tests.compression.small_stacks import without_tiles
 from tests.hub.private.conftest import study as study
 from tests.hub.private.sites import coordinator as coordinator, started
 from tests.integrations.fixed_sites import UNEQUAL, sharded, site_and_mesh, weights_of
@@ -163,8 +164,10 @@ def test_sharded(workers, name, works):
     """A site of two processes and one of a single one."""
     assert works
     everybody = workers(3, in_shards, name)
+    with without_tiles():
+        expected = simulated(name, StackedWorld(2), may_average_gradients=False)
     for weights in everybody[: 1 if name == "local" else None]:  # under local, each site keeps its own
-        assert torch.equal(weights, simulated(name, StackedWorld(2), may_average_gradients=False))
+        assert torch.equal(weights, expected)
 
 
 @cells("--elastic")
@@ -179,8 +182,10 @@ def test_elastic(study, name, works):
     world = (
         CoordinatedWorld([0, 1], 1, lambda _: RoundOutcome([0, 1])) if name == "auto" else StackedWorld(2)
     )  # it chooses by the world
+    with without_tiles():
+        expected = simulated(name, world)
     for weights in as_sites(name, lambda _: line.text()):
-        torch.testing.assert_close(weights, simulated(name, world))
+        torch.testing.assert_close(weights, expected)
 
 
 @cells("private")

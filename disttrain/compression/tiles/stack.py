@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.compression.base import Compressor
 from disttrain.compression.row_column import kernels, on_gpu
-from disttrain.compression.row_column.compressor import RowColumn
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.compression.stacks import Segment, Stack, sizes_in_a_range
@@ -74,23 +74,26 @@ class TileStack(Stack):
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
-    def encode(self, vectors: Gradients, coder: RowColumn, count: int) -> Tensor:  # type: ignore[override]
+    def encode(self, vectors: Gradients, coder: Compressor, count: int) -> Tensor:
         views = self._views(vectors)
-        geometry = coder.geometry(self.numel // count)
+        geometry = self._geometry_of_a_slice(count)
         backend = _kernels_for(views, geometry)
         if backend is None:
             return super().encode(vectors, coder, count)
         payloads: Tensor = backend.encode_rows(self._rows(views), geometry)
         return payloads[None]
 
-    def write_mean(self, vectors: Gradients, coder: RowColumn, payloads: Tensor) -> None:  # type: ignore[override]
+    def write_mean(self, vectors: Gradients, coder: Compressor, payloads: Tensor) -> None:
         views = self._views(vectors)
-        geometry = coder.geometry(self.numel // len(payloads))
+        geometry = self._geometry_of_a_slice(len(payloads))
         backend = _kernels_for(views, geometry)
         if backend is None:
             super().write_mean(vectors, coder, payloads)
         else:
             backend.decode_rows_(self._rows(views), payloads, geometry)
+
+    def _geometry_of_a_slice(self, count: int) -> Geometry:
+        return self.geometry._replace(bands=self.geometry.bands // count)
 
     # --- the rows' places --------------------------------------------------------------------------------------------
 

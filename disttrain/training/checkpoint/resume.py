@@ -88,8 +88,9 @@ def _is_in(key: str, sections: Sequence[str]) -> bool:
 def keeps_its_own(snapshot: Snapshot, settings: dict[str, Any], strategy: Strategy, num_workers: int) -> bool:
     """Returns whether a worker resumes from its own saved state, if no worker's is lost. Otherwise the strategy adopts."""
     saved = snapshot.shared
-    if strategy.world.elastic:  # there, states follow whoever comes and goes
-        return True
+    if strategy.world.elastic:  # there, states follow whoever comes and goes, but cannot stay in a fixed run's tiles
+        is_in_tiles = snapshot.own.get("driver", {}).get("arrangement", {}).get("tiles") and "parts" not in snapshot.own
+        return not (is_in_tiles and strategy.replicated and strategy.local)
     if not strategy.replicated:
         return saved["workers"] == num_workers and not has_other_groups(strategy, snapshot.own.get("driver", {}))
     if not strategy.local:
