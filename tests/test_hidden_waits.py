@@ -33,6 +33,7 @@ ALLOWED = {
     "strategies/auto/chooser.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
     "strategies/auto/estimates.py tolist": 4,  # of tensors on the host
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
+    "strategies/auto/experience.py tolist": 2,  # of tensors on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
     "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
     "strategies/thin_link/overshoot.py tolist": 1,  # of a sample, when a mean lands

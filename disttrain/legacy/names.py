@@ -237,6 +237,8 @@ MODULES: dict[str, str | None] = {
     "strategies.soundness": "strategies.validity",
     "task": None,
     "tools.planning.buckets": "tools.planning.advice",
+    "tools.planning.gpu_coding": "strategies.auto.compressing",
+    "tools.planning.gpu_costs": "strategies.auto.gpu_costs",
     "tools.planning.many_sites": "tools.planning.advice",
     "training.accounts": "driver.accounts",
     "training.assembly": "training.worker.assembly",
@@ -393,6 +395,9 @@ NAMES = [
     ("strategies.auto tools.planning.choice", "strategies.auto.decision", "LEEWAY"),
     ("strategies.auto tools.planning.choice", "strategies.auto.speedup", "MORE_WORKERS NEARLY"),
     ("strategies.auto.decision", "strategies.local_updates.cost_saving", "PAUSE LONGEST_ROUND STEPS_FOR_IT"),
+    ("tools.planning.prediction strategies.auto.decision", "strategies.auto.timeline", "BUCKET"),
+    ("tools.planning.prediction", "strategies.auto.timeline", "FIRST_BUCKET"),
+    ("tools.planning.prediction", "core.quantities", "PAYLOAD_SHARE"),
     ("strategies.auto.strategy", "strategies.auto.chooser", "LEAST_PROBE LOCAL_NETWORK"),
     ("strategies.auto.measuring", "strategies.local_updates.reports", "Reporter"),
     (

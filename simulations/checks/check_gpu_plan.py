@@ -19,9 +19,9 @@ import torch
 
 from disttrain.core.parameters import Layout, lay_out
 from disttrain.strategies import DDPConfig, strategies
+from disttrain.strategies.auto.timeline import Link
 from disttrain.tools.planning.choice import Forecast, ForecastInputs, Worker, forecast
 from disttrain.tools.planning.command import load_config_or_model, outlined, situation_of
-from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.sharding import HYBRID, forecasts_of_fsdp
 from simulations.benchmarks.gpu_step import TORCH, Case, Shapes, measure
 from simulations.benchmarks.gpu_step.client import LINKS

@@ -25,8 +25,8 @@ from disttrain.config import dump, load_config
 from disttrain.core.quantities import parse_bit_rate
 from disttrain.recording.run_folder import read_metrics
 from disttrain.strategies import StrategyConfig
+from disttrain.strategies.auto.timeline import Link
 from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast, rehearsal_of
-from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.process.start import available_cores, start_cpu
 from disttrain.worlds.world import CPU

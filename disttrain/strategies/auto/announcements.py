@@ -6,12 +6,14 @@
 from typing import NamedTuple
 
 from disttrain.core.log import logger
-from disttrain.core.quantities import format_bit_rate, format_duration, rounded_time
-from disttrain.strategies.auto.decision import RoundSettings, Timing, saves_cost
+from disttrain.core.quantities import rounded_time
+from disttrain.strategies.auto.decision import RoundSettings, Timing, are_even, saves_cost
 from disttrain.strategies.auto.estimates import SpeedEstimates
 from disttrain.strategies.auto.gradients import SAME_RECIPE, SHARES, TEXTS, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import ExtraWorkerGain, RateFactors, Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.step_time import StepTime
+from disttrain.strategies.auto.timeline import link_text
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.roles import counted_steps, trains_on
@@ -19,13 +21,6 @@ from disttrain.strategies.thin_link.defaults import has_adapters
 from disttrain.worlds.same_start import logs_for_host
 
 SPEEDUP_ADVICE = "longer steps (a larger batch), fewer trained parameters (LoRA), a longer run or a faster link would help"
-
-
-def link_text(bits_per_second: float, latency_seconds: float) -> str:
-    rate = float(f"{bits_per_second:.3g}")
-    latency = float(f"{latency_seconds:.3g}")
-    written = f"{rate / 1e6:g}mbit" if 1e6 <= rate < 1e9 else format_bit_rate(rate)  # which might write 9440kbit
-    return f"{written}, latency {format_duration(latency)}"
 
 
 def budget_text(bits_per_second: float, step_seconds: float, parameters: int) -> str:
@@ -52,6 +47,8 @@ class Chosen(NamedTuple):
     steps: Steps  # the optimizer's kind
     refines: bool
     way: Gradients = Gradients.EXACT
+    before: StepTime | None = None
+    """The measured step of the way that this choice replaces."""
 
 
 class ChoiceAnnouncer:
@@ -80,13 +77,11 @@ class ChoiceAnnouncer:
     @property
     def _are_too_uneven_for_gradients(self) -> bool:
         """Whether the link would suit gradients, but the workers' speeds do not."""
-        load = self._estimates.load
-        measures = self._estimates.measures
-        link = self._estimates.link
-        # First as if all workers were as slow as the slowest, and then with their true speeds.
-        if load.elastic or load.cheapest_gradients(link, measures.step, measures.step) is None:
+        estimates = self._estimates
+        measures = estimates.measures
+        if estimates.load.elastic or are_even(measures.step, measures.fastest_step):
             return False
-        return load.cheapest_gradients(link, measures.step, measures.fastest_step) is None
+        return estimates.way_to_begin(estimates.link, counted_steps(self._strategy)) is not None
 
     def announce(self, verb: str, chosen: Chosen, is_by_the_link: bool) -> None:
         """Logs a choice and its reason: the link's speed if ``is_by_the_link``, and otherwise the duration of exchanges."""
@@ -116,6 +111,10 @@ class ChoiceAnnouncer:
             reasons.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
         elif chosen.rounds is not None:
             reasons.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
+        if chosen.before is not None:
+            compressing = rounded_time(chosen.before.compressing * SECOND)
+            waiting = rounded_time(chosen.before.waiting * SECOND)
+            reasons.append(f"so far, compressing has added {compressing} to a step, and waiting for the link {waiting}")
         if chosen.rounds is not None and self._are_too_uneven_for_gradients:
             reasons.append(
                 f"the fastest worker's step takes {rounded_time(measures.fastest_step)}, so it would wait for gradients"
@@ -174,7 +173,7 @@ class ChoiceAnnouncer:
         timing = chosen.timing
         speed = measures.speed / 1000  # of all workers together, in units of the fastest one
         if rounds is None:
-            return speedup_of_gradients(speed, measures.step / (measures.step + measures.waiting), SHARES[chosen.way])
+            return speedup_of_gradients(speed, self._estimates.computing_share, SHARES[chosen.way])
         link_steps = timing.fragments * measures.exchange / measures.step
         computing = 1.0  # the share of the time in which workers do not wait
         if not trains_on(strategy):

@@ -7,6 +7,9 @@ it begins with the shortest rounds, and its first exchanges show the link's spee
 Once in a round, each worker reports how long its steps and an exchange have taken. The reports are integers, and travel on the
 lane of the exchanges. The median of the last three decides, so one slow round changes nothing. All inputs of a decision are the
 same on all workers, and are saved in checkpoints.
+
+Workers that average gradients *review* their way: after its first reports, when their times change, and whenever the run has
+become twice as old. They then tell compressing from waiting, probe the link, and may take fewer bits or more.
 """
 
 from collections.abc import Sequence
@@ -16,12 +19,22 @@ from torch import Tensor
 
 from disttrain.strategies.auto.announcements import ChoiceAnnouncer, Chosen
 from disttrain.strategies.auto.choice import FIRST_STEPS, Choice, ExchangeMode
-from disttrain.strategies.auto.decision import SHORTEST_ROUND, LinkLoad, RoundSettings, Timing, adapted, decide, suits_gradients
-from disttrain.strategies.auto.estimates import SpeedEstimates
-from disttrain.strategies.auto.gradients import Gradients, has_room_for_the_delay
-from disttrain.strategies.auto.measuring import LinkSpeed, Measures, probe, summarize_reports
+from disttrain.strategies.auto.compressing import Senders
+from disttrain.strategies.auto.decision import (
+    MOST_WAITING_PERCENT,
+    SHORTEST_ROUND,
+    LinkLoad,
+    RoundSettings,
+    Timing,
+    adapted,
+    are_even,
+)
+from disttrain.strategies.auto.estimates import REMEMBERED, SpeedEstimates
+from disttrain.strategies.auto.gradients import Gradients, allowed_ways, has_room_for_the_delay
+from disttrain.strategies.auto.measuring import CompressingShare, LinkSpeed, Measures, probe, summarize_reports
 from disttrain.strategies.auto.peers import ReplicaPeers
-from disttrain.strategies.auto.speedup import Speedup
+from disttrain.strategies.auto.speedup import NEARLY, Speedup
+from disttrain.strategies.auto.step_time import StepModel, StepTime
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.cost_saving import CostSaving
 from disttrain.strategies.local_updates.reports import Reporter
@@ -64,6 +77,7 @@ class Chooser:
         self._announcer = ChoiceAnnouncer(strategy, estimates, self._config.link)
         self.may_compress: bool = self._config.compresses_gradients
         self.may_delay = True
+        self._measured: StepTime | None = None  # the present way's step, during a review
 
     def begin(self) -> None:
         """Runs whenever the rounds have begun on a vector."""
@@ -73,6 +87,7 @@ class Chooser:
         self._lane = rounds.lane
         self._context = rounds.context
         self._reporter = Reporter(self._context.step_timer)
+        self._compressing = CompressingShare(self._context.step_timer.traffic)
         rounds.after_exchange = self._reporter.end_exchange
         cost_saving = CostSaving.for_a_bucket(self._context.total_steps) if world.bills_requests else None
         self._estimates.load = LinkLoad.of(rounds.whole_layout, rounds.x.element_size(), world.size, world.elastic, cost_saving)
@@ -88,15 +103,16 @@ class Chooser:
         self.may_compress = may_compress
         self.may_delay = may_delay
         hosts = self._world.hosts
-        load = self._estimates.load._replace(compressed_bytes={})
-        if may_compress and self._strategy.averages_gradients and not self._context.has_sparse_gradients:
-            load = load.with_compression(self._rounds.whole_layout, hosts.group_size)
-        if not may_delay:
-            load = load.without_the_delay()
+        can_compress = self._strategy.averages_gradients and not self._context.has_sparse_gradients
+        self._estimates.ways = allowed_ways(may_compress and can_compress, may_delay)
+        senders = Senders(self._world.size // hosts.group_size, hosts.group_size)
+        if self._peers.shards is not None:
+            senders = Senders(self._world.size, self._world.site.size, is_sharded=True)
+        self._estimates.experience.begin(StepModel(self._rounds.whole_layout, self._rounds.x.element_size(), senders))
         crowding = 1.0
         if self._config.link is None and hosts.group_size > 1:  # in a probe, the workers of a host share its link
             crowding = max(hosts._replace(own=host).crowding for host in set(hosts.numbers))
-        self._estimates.load = load._replace(crowding_percent=round(100 * crowding))
+        self._estimates.load = self._estimates.load._replace(crowding_percent=round(100 * crowding))
 
     def allow_for_skips(self, spans: Sequence[int], reach: int) -> None:
         """Learns how many steps of the run one step of each worker spans. The delay will cover those up to ``reach``."""
@@ -114,11 +130,18 @@ class Chooser:
 
     def begin_step(self) -> None:
         self._reporter.begin_step()
+        self._compressing.begin_step()
 
     def end_step(self) -> None:
-        late = late_gradients_of(self._strategy)
-        if late is None or not late.waits_left:  # the first steps of a delay wait on any link
+        if self._are_steps_typical:
             self._reporter.end_step(self._world.public_work(self._strategy.work))
+            self._compressing.end_step()
+
+    @property
+    def _are_steps_typical(self) -> bool:
+        """False in the first steps of a delay, which wait on any link."""
+        late = late_gradients_of(self._strategy)
+        return late is None or not late.waits_left
 
     def send_reports_if_due(self) -> None:
         """Runs before the rounds count a step."""
@@ -180,15 +203,44 @@ class Chooser:
             if not self._estimates.measures.step:  # no step is timed yet, because the run was resumed just now
                 self._update_choice(probe_at=steps + FIRST_STEPS)
                 return None
-        if self._estimates.assumed_link is None:
-            self._estimates.note_probe(self._probe())
+        self._measure()
+        chosen = self._decide_what_is_feasible()
+        if mode == ExchangeMode.GRADIENTS and chosen is self._estimates.way:
+            return None
         self._update_choice(since=steps, report_from=steps + 1, workers=self._estimates.measures.workers)
         self._reporter.forget_exchange()
-        chosen = self._decide_what_is_feasible()
         if mode != ExchangeMode.ROUNDS:
             return chosen
         may_leave_rounds = isinstance(chosen, Gradients) and self._are_optimizers_alike()
         return chosen if may_leave_rounds else None
+
+    def _measure(self) -> None:
+        """Measures what a choice needs beside the reports: the present way's compressing, and the link."""
+        estimates = self._estimates
+        experience = estimates.experience
+        is_first_review = not experience.review.is_measured
+        self._measured = self._measure_the_way()
+        needs_probe = estimates.assumed_link is None
+        if self._measured is not None and is_first_review:  # the last probe is recent
+            excess = experience.excess_percent(estimates.way, self._measured, estimates.load.link_of_a_host(estimates.link))
+            needs_probe = needs_probe and abs(excess) > MOST_WAITING_PERCENT
+        if needs_probe:
+            estimates.note_probe(self._probe())
+        if self._measured is not None:
+            experience.remember(estimates.way, self._measured, estimates.load.link_of_a_host(estimates.link), self._rounds.steps)
+
+    def _measure_the_way(self) -> StepTime | None:
+        """Gathers the workers' devices and their time for compressing. Returns the present way's step, if that was measured."""
+        estimates = self._estimates
+        if estimates.is_repeatable or not self._strategy.averages_gradients:
+            return None
+        x = self._rounds.x if self._peers.shards is None else self._peers.shards.x
+        own = torch.tensor([[int(not x.is_cuda), self._compressing.percent]] * len(x), device=CPU)
+        has_cpus, percent = map(int, self._lane.gather(own)[0].amax(0))  # the others wait for the slowest one's compressing
+        estimates.experience.note_devices(bool(has_cpus))
+        if self.choice.mode != ExchangeMode.GRADIENTS or percent < 0:
+            return None
+        return estimates.experience.measure(estimates.way, estimates.measures, percent)
 
     def note_change(self, chosen: RoundSettings | Gradients) -> None:
         """Records and logs that the strategy has changed to the result of :meth:`choose`, and assumes the new times."""
@@ -196,42 +248,46 @@ class Chooser:
         estimates = self._estimates
         link = estimates.link
         if isinstance(chosen, Gradients):
-            estimates.assume(waiting=estimates.load.waiting(link, estimates.measures.step, chosen))
+            estimates.expect(chosen, self._rounds.steps)
             self._update_choice(mode=ExchangeMode.GRADIENTS, report_from=self._rounds.steps + SHORTEST_ROUND)
         else:
+            estimates.expect(None, self._rounds.steps)
             estimates.assume(exchange=estimates.load.exchange_time(link), latency=link.latency)
             self._update_choice(mode=ExchangeMode.ROUNDS)
-        self._announce(verb)
+        self._announce(verb, before=self._measured)
 
     def _decide(self, link: LinkSpeed) -> RoundSettings | Gradients:
-        """Returns the rounds that suit a link, or the way to average gradients.
+        """Returns the best way to average gradients over a link, or else the rounds that suit it."""
+        estimates = self._estimates
+        if not self._may_average:
+            way = None
+        elif self.choice.mode == ExchangeMode.GRADIENTS:
+            way = estimates.way_to_go_on(link, self._rounds.steps, self._measured)
+        else:
+            way = estimates.way_to_begin(link, self._rounds.steps)
+        return estimates.load.rounds(link, estimates.computing, self.choice.late) if way is None else way
 
-        Workers that average gradients call this only when they have to give their way up, so they get a cheaper one, or rounds.
-        """
+    @property
+    def _may_average(self) -> bool:
+        """Whether these workers could average gradients, if the link were fast enough."""
         measures = self._estimates.measures
-        choice = self.choice
-        load = self._estimates.load
-        is_averaging = choice.mode == ExchangeMode.GRADIENTS
+        is_averaging = self.choice.mode == ExchangeMode.GRADIENTS
         is_possible = self._strategy.averages_gradients and not self._has_skips and (is_averaging or measures.fingerprints == 1)
-        first_way = self._estimates.way + 1 if is_averaging else Gradients.EXACT
-        way = load.cheapest_gradients(link, measures.step, measures.fastest_step, first_way)
-        if is_possible and way is not None:
-            return way
-        rounds = decide(load, link, measures.step, measures.fastest_step, may_average_gradients=False, late=choice.late)
-        assert rounds is not None
-        return rounds
+        return is_possible and are_even(measures.step, measures.fastest_step, is_averaging)
 
     def _decide_what_is_feasible(self) -> RoundSettings | Gradients:
         """Decides for the present link. If that needs delayed gradients and the run cannot have them, decides without them."""
         chosen = self._decide(self._estimates.link)
-        if chosen is not Gradients.LATE:
+        if not self.may_delay or self._estimates.way is Gradients.LATE:
             return chosen
-        obstacle = self._obstacle_to_the_delay()  # may be a collective
+        self.allow(may_compress=self.may_compress, may_delay=False)
+        undelayed = self._decide(self._estimates.link)
+        obstacle = "" if undelayed == chosen else self._obstacle_to_the_delay()  # may be a collective
         if not obstacle:
+            self.allow(may_compress=self.may_compress, may_delay=True)
             return chosen
         self._context.notify(f"note: auto would apply gradients a step later, but {obstacle}")
-        self.allow(may_compress=self.may_compress, may_delay=False)
-        return self._decide(self._estimates.link)
+        return undelayed
 
     def _obstacle_to_the_delay(self) -> str:
         """Returns why gradients cannot be applied a step late; empty if they can. All workers get the same text."""
@@ -256,8 +312,8 @@ class Chooser:
         enough = max(LEAST_PROBE, load.gradient_bytes if self._strategy.averages_gradients else 2 * load.fragment_bytes)
         flight = self._lane.start(self._lane.once, lambda lane: probe(lane, self._context.step_timer, enough))
         link = LinkSpeed(*flight.take())
-        may_be_faster = link.bytes_per_second >= LOCAL_NETWORK and self.choice.mode != ExchangeMode.GRADIENTS
-        if may_be_faster and self._strategy.averages_gradients and self._decide(link) is not Gradients.EXACT:
+        may_be_faster = link.bytes_per_second >= LOCAL_NETWORK and self._strategy.averages_gradients
+        if may_be_faster and self._decide(link) is not Gradients.EXACT:
             return self._probe_the_way_of_gradients(enough) or link
         return link
 
@@ -284,6 +340,8 @@ class Chooser:
     def _adapt(self, latest: Measures) -> None:
         """Reads the latest reports. Changes the period and delay if needed, or schedules another probe."""
         was_link_known = self._estimates.is_link_known
+        if self.choice.mode == ExchangeMode.GRADIENTS and not latest.step:  # no step was timed, so neither was its waiting
+            latest = latest._replace(waiting=self._estimates.measures.waiting)
         self._estimates.add_report(latest)
         if self.choice.mode == ExchangeMode.ROUNDS:
             self._adapt_rounds(is_the_first_measurement=not was_link_known)
@@ -292,10 +350,25 @@ class Chooser:
                 self._context.before_undoing_drift()
                 with self._rounds.part.live():
                     self._peers.broadcast_weights()
-            now = self._estimates.measures
-            suits = suits_gradients(self._estimates.way, now.waiting, now.step, now.fastest_step, is_averaging=True)
-            if self._has_skips or (self._config.adapts and not suits):
+            if self._has_skips or (self._config.adapts and self._is_review_due()):
                 self._update_choice(probe_at=self._rounds.steps + 1)
+            elif not self._are_steps_typical:
+                self._update_choice(probe_at=self._rounds.steps)  # the time until the first review counts from here
+
+    def _is_review_due(self) -> bool:
+        estimates = self._estimates
+        measures = estimates.measures
+        if estimates.is_repeatable:  # a resumed run may have other settings
+            return self._decide(estimates.link) is not estimates.way
+        if not self._may_average:
+            return True
+        if not self._are_steps_typical:
+            return False
+        if estimates.way == Gradients.EXACT and measures.step + measures.waiting < NEARLY * measures.step:
+            return False  # no way could be clearly faster
+        last = self.choice.probe_at
+        due = 2 * last + 4 * SHORTEST_ROUND if estimates.experience.review.is_measured else last + REMEMBERED * SHORTEST_ROUND
+        return self._rounds.steps >= due or estimates.experience.is_surprised_by(measures)
 
     def _adapt_rounds(self, is_the_first_measurement: bool) -> None:
         """Fits the period and the delay to the measured times, and plans a probe if the link may have become faster."""
@@ -346,8 +419,10 @@ class Chooser:
         if self.choice.mode != ExchangeMode.UNDECIDED and not self._announcer.has_announced:
             self._announce("goes on with")
 
-    def _announce(self, verb: str) -> None:
-        self._announcer.announce(verb, self._chosen, is_by_the_link=self._rounds.steps == self.choice.since)
+    def _announce(self, verb: str, before: StepTime | None = None) -> None:
+        self._announcer.announce(
+            verb, self._chosen._replace(before=before), is_by_the_link=self._rounds.steps == self.choice.since
+        )
 
     # --- state --------------------------------------------------------------------------------------------------------
 
@@ -355,7 +430,9 @@ class Chooser:
     def state(self) -> dict[str, Tensor]:
         """The reports, the estimates and the choice, which are equal on all workers."""
         reports = {f"report.{name}": state for name, state in self._reports.state.items()}
-        return reports | self._estimates.state | {"choice": self._choice}
+        is_learning = self._strategy.averages_gradients and not self._estimates.is_repeatable
+        experience = self._estimates.experience.state if is_learning else {}
+        return reports | self._estimates.state | experience | {"choice": self._choice}
 
     def settle(self) -> None:
         self._reports.settle(waits=self._rounds.backlog is None, site=self._world.site)
@@ -367,6 +444,7 @@ class Chooser:
         """Begins undecided again, as at the start of a run."""
         steps = self._rounds.steps
         self._reports.drop()
+        self._estimates.experience.forget()
         self._choice.copy_(torch.tensor([Choice(since=steps, probe_at=steps + FIRST_STEPS)], device=CPU))
         self._never_choose_if_alone()
 

@@ -1,9 +1,10 @@
-"""Chooses between averaging gradients and rounds, and fits the rounds' period and delay to a link. Begin with :func:`decide`.
+"""Chooses between averaging gradients and rounds, and fits the rounds' period and delay to a link.
 
-Gradients come first, because they keep DDP's loss and recipe. Of their ways in `gradients.py`, the first that suits is taken.
+Gradients come first, because they keep DDP's loss and recipe. Rounds are for links that are too slow for all of their ways:
+see :func:`way_to_begin` and :func:`way_to_go_on`. `step_time.py` says which way is best.
 
-The inputs are what ``auto`` has measured, or what ``disttrain plan`` is given. Times are in microseconds. All arithmetic is on
-integers, so workers with the same measurements make the same choice on any host.
+The inputs are what ``auto`` has measured, or what ``disttrain plan`` is given. The times of rounds are whole
+microseconds, so workers with the same measurements make the same choice on any host.
 
 Rounds are as short as the link allows, except through a storage bucket: see `local_updates/cost_saving.py`.
 
@@ -17,13 +18,13 @@ from typing import NamedTuple
 
 from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.core.parameters import Layout
-from disttrain.strategies.auto.gradients import Gradients, compressed_bytes
+from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
-from disttrain.strategies.delayed import PORTIONS_OF_ONE_JOB
+from disttrain.strategies.auto.step_time import StepModel, StepTime, best_way, speedups_of
+from disttrain.strategies.auto.timeline import Link
 from disttrain.strategies.local_updates.cost_saving import CostSaving
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.thin_link.config import ThinLinkConfig
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 FRAGMENTS = 8
 """The number of parts of the model, whose exchanges take turns on the link."""
@@ -38,13 +39,11 @@ SCANT = 96
 AMPLE = 145
 """Rounds are shortened only if exchanges could then take this percentage of their time. So noise changes nothing."""
 MOST_WAITING_PERCENT = 15
-"""Workers begin to average gradients if they would wait at most this percentage of a step. They stop at twice as much."""
+"""Workers begin to average gradients if some way would wait at most this percentage of a step. They stop at twice as much."""
 LEAST_CODING = 4_000
-"""About the least time that compression takes in a step. So this wait is always accepted for exact or 16-bit gradients."""
+"""About the least microseconds that rounds add to a step. So this wait for exact or 16-bit gradients never leads to rounds."""
 SIMILAR_SPEED = 80
 """Gradients make all wait for the slowest worker. So the fastest one's step must take this percentage of the slowest's."""
-BUCKET = 25 * 2**20
-"""The bytes of gradients that DDP collects before it sends them."""
 
 
 class RoundSettings(NamedTuple):
@@ -122,22 +121,37 @@ def transfer_time(wire_bytes: int, bytes_per_second: int) -> int:
     return wire_bytes * SECOND // max(1, bytes_per_second)
 
 
-def waiting_for_gradients(exchange: int, step: int, gradient_bytes: int) -> int:
-    """Returns the part of an all-reduce that backward does not hide. It hides half a step at most, and never the last bucket."""
-    return max(exchange * min(BUCKET, gradient_bytes) // gradient_bytes, exchange - step // 2)
+def are_even(step: int, fastest_step: int, is_averaging: bool = False) -> bool:
+    """Whether the workers' speeds are similar enough for gradients. Those that average already accept twice the gap."""
+    least_percent = 2 * SIMILAR_SPEED - 100 if is_averaging else SIMILAR_SPEED
+    return 100 * fastest_step >= least_percent * step
 
 
-def suits_gradients(way: Gradients, waiting: int, step: int, fastest_step: int, is_averaging: bool = False) -> bool:
-    """Whether to average gradients in this way, with so much ``waiting`` in a step.
+def way_to_begin(model: StepModel, link: Link, times: Mapping[Gradients, StepTime]) -> Gradients | None:
+    """Returns the best of the ways with these ``times``; None if the link needs rounds.
 
-    Workers that do so already (``is_averaging``) accept twice the wait, and twice the gap between the slowest and fastest step.
+    The link must also keep up with the computing alone. Slow compressing would hide a thin link, but is no cure for it.
     """
-    accepted = MOST_WAITING_PERCENT * step // 100
+    for way, time in times.items():
+        if _waits_little(way, time) and _waits_little(way, model.time(way, link, time.computing, compressing=0.0)):
+            return best_way(speedups_of(times, model.senders.number))
+    return None
+
+
+def way_to_go_on(model: StepModel, times: Mapping[Gradients, StepTime], present: Gradients) -> Gradients | None:
+    """Returns the best way for workers that average gradients in the ``present`` one; None if the link needs rounds."""
+    if any(_waits_little(way, time, patience=2) for way, time in times.items()):
+        return best_way(speedups_of(times, model.senders.number), present)
+    return None
+
+
+def _waits_little(way: Gradients, time: StepTime, patience: int = 1) -> bool:
+    accepted = MOST_WAITING_PERCENT * time.busy / 100
     if way < Gradients.FOUR_BITS:
-        accepted = max(accepted, LEAST_CODING)
-    if is_averaging:
-        return waiting <= 2 * accepted and 100 * fastest_step >= (2 * SIMILAR_SPEED - 100) * step
-    return waiting <= accepted and 100 * fastest_step >= SIMILAR_SPEED * step
+        accepted = max(accepted, LEAST_CODING / SECOND)
+    if way == Gradients.LATE:  # at first it must fit into a step: rounds learn nearly as much, and never wait
+        patience -= 1
+    return time.waiting <= patience * accepted
 
 
 class LinkLoad(NamedTuple):
@@ -149,8 +163,6 @@ class LinkLoad(NamedTuple):
     num_workers: int
     elastic: bool
     cost_saving: CostSaving = CostSaving()
-    compressed_bytes: Mapping[Gradients, int] = {}
-    """What a host sends in a step, for each way of compressing gradients that the run may take."""
     crowding_percent: int = 100
     """A host's bandwidth, in percent of the probed one. It is higher if the host's workers have shared the link in the probe."""
 
@@ -167,17 +179,6 @@ class LinkLoad(NamedTuple):
             len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, cost_saving or CostSaving()
         )
 
-    def with_compression(self, layout: Layout, group_size: int = 1) -> "LinkLoad":
-        """Returns the load of a run that may also compress gradients, in groups of so many workers."""
-        return self._replace(compressed_bytes=compressed_bytes(layout, self.num_workers, group_size))
-
-    def without_the_delay(self) -> "LinkLoad":
-        return self._replace(compressed_bytes={way: size for way, size in self.compressed_bytes.items() if way != Gradients.LATE})
-
-    @property
-    def ways(self) -> list[Gradients]:
-        return [Gradients.EXACT, *self.compressed_bytes]
-
     def exchange_time(self, link: LinkSpeed) -> int:
         """Returns how long the exchange of one fragment takes."""
         return transfer_time(self.fragment_bytes, link.bytes_per_second) + link.latency
@@ -186,37 +187,10 @@ class LinkLoad(NamedTuple):
         """Returns the :class:`Timing` of this load with the given times."""
         return Timing(step, exchange, latency, self.elastic, self.fragments, late, self.cost_saving)
 
-    def waiting(self, link: LinkSpeed, step: int, way: Gradients = Gradients.EXACT) -> int:
-        """Returns how long workers would wait for gradients in a step."""
-        if way == Gradients.EXACT:
-            sent = all_reduce_wire_bytes(self.gradient_bytes, self.num_workers)
-            hops = 2 * (self.num_workers - 1)  # of a ring all-reduce; each costs one latency
-        else:  # an all-to-all and an all-gather for each of DDP's buckets
-            messages = -(-self.gradient_bytes // BUCKET)  # rounded up
-            if way == Gradients.LATE:
-                messages = min(messages, PORTIONS_OF_ONE_JOB)
-            sent = self.compressed_bytes[way]
-            hops = 2 * messages
-        exchange = transfer_time(sent, link.bytes_per_second * self.crowding_percent // 100) + hops * link.latency
-        if way == Gradients.LATE:  # with the leeway, it must fit into a step: rounds learn nearly as much, and never wait
-            return max(0, exchange * LEEWAY // 100 - step)
-        return waiting_for_gradients(exchange, step, self.gradient_bytes)
+    def rounds(self, link: LinkSpeed, step: int, late: int = 0) -> RoundSettings:
+        """Returns the rounds of ``thin_link`` that suit a link. A worker may lag by ``late`` steps, which the delay covers."""
+        return shortest_rounds(self.timing(step, self.exchange_time(link), link.latency, late))
 
-    def cheapest_gradients(self, link: LinkSpeed, step: int, fastest_step: int, least: int = 0) -> Gradients | None:
-        """Returns the first way, from ``least`` on, with which workers would hardly wait; None if there is none."""
-        for way in self.ways:
-            if way >= least and suits_gradients(way, self.waiting(link, step, way), step, fastest_step):
-                return way
-        return None
-
-
-def decide(
-    load: LinkLoad, link: LinkSpeed, step: int, fastest_step: int, may_average_gradients: bool = True, late: int = 0
-) -> RoundSettings | None:
-    """Returns the rounds of ``thin_link`` that suit a link, or None if workers should average gradients in every step.
-
-    ``step`` is the time of the slowest worker's step. A worker may lag by ``late`` steps, which the delay has to cover.
-    """
-    if may_average_gradients and load.cheapest_gradients(link, step, fastest_step) is not None:
-        return None
-    return shortest_rounds(load.timing(step, load.exchange_time(link), link.latency, late))
+    def link_of_a_host(self, link: LinkSpeed) -> Link:
+        """Returns the link that a host has, if each of its workers measures this one."""
+        return Link(8 * max(1, link.bytes_per_second * self.crowding_percent // 100), link.latency / SECOND)

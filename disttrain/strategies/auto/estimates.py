@@ -9,9 +9,11 @@ import statistics
 import torch
 from torch import Tensor
 
-from disttrain.strategies.auto.decision import AMPLE, LinkLoad
+from disttrain.strategies.auto.decision import AMPLE, LinkLoad, way_to_begin, way_to_go_on
+from disttrain.strategies.auto.experience import Experience
 from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed, Measures
+from disttrain.strategies.auto.step_time import StepTime
 from disttrain.worlds.world import CPU
 
 REMEMBERED = 3
@@ -28,16 +30,20 @@ class SpeedEstimates:
     """Keeps the last three summaries of the workers' reports. They are equal on all workers, and saved in checkpoints.
 
     A ``step`` that the user has set replaces the measured one. A ``link`` that the user has set may still turn out slower, unless
-    the step is set too. Set ``load`` before reading any estimate. Only the training loop's thread uses this class.
+    the step is set too. Set ``load`` and ``ways``, and begin the ``experience``, before reading any estimate.
+    Only the training loop's thread uses this class.
     """
 
     load: LinkLoad
+    ways: list[Gradients]
+    """The ways that the run may take."""
     way = Gradients.EXACT
     """The way in which gradients are averaged, if they are."""
 
     def __init__(self, link: LinkSpeed | None, step: int | None) -> None:
         self._given_link = link
         self._given_step = step
+        self.experience = Experience()
         self._reports = torch.tensor([[Measures()] * REMEMBERED], device=CPU)
         self._probed = torch.tensor([LinkSpeed(0, 0)], device=CPU)  # zeros until the first probe
 
@@ -123,11 +129,55 @@ class SpeedEstimates:
         if link is None:  # an idle link passes a short burst faster than it could go on, so the probe sets a minimum
             probed = self.load.exchange_time(self.link) if self.link.bytes_per_second else 0
             return found._replace(exchange=max(found.exchange, probed))
-        times = {
-            "exchange": self.load.exchange_time(link),
-            "latency": link.latency,
-            "waiting": self.load.waiting(link, found.step, self.way),
-        }
+        times = {"exchange": self.load.exchange_time(link), "latency": link.latency}
         if not step:  # the link may turn out slower than the user has said
             times = {name: max(time, getattr(found, name)) for name, time in times.items()}
         return found._replace(**times)
+
+    # --- the ways of averaging gradients -----------------------------------------------------------------------------
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the settings decide alone. Then neither a clock nor the device counts, so a simulation chooses the same."""
+        return self._given_link is not None and self._given_step is not None
+
+    @property
+    def computing(self) -> int:
+        """The time of a step without any compressing."""
+        return self._given_step or max(1, self.measures.step - self.experience.review.hidden)
+
+    @property
+    def computing_share(self) -> float:
+        """The share of the present way's step in which workers neither compress nor wait."""
+        if self.is_repeatable:
+            time = self.times(self.link, steps=0)[self.way]
+            return time.computing / time.total
+        return self.computing / (self.measures.step + self.measures.waiting)
+
+    def times(self, link: LinkSpeed, steps: int) -> dict[Gradients, StepTime]:
+        """Returns the times of the present way and of all allowed ones, after so many ``steps`` of the run."""
+        ways = sorted({self.way, *self.ways})
+        return self.experience.times(ways, self.load.link_of_a_host(link), self.computing / SECOND, steps)
+
+    def way_to_begin(self, link: LinkSpeed, steps: int) -> Gradients | None:
+        return way_to_begin(self.experience.model, self.load.link_of_a_host(link), self.times(link, steps))
+
+    def way_to_go_on(self, link: LinkSpeed, steps: int, measured: StepTime | None) -> Gradients | None:
+        """If the present way was ``measured`` to wait less than the link's speed suggests, the measurement counts."""
+        times = self.times(link, steps)
+        if measured is not None and self._given_link is None and measured.waiting < times[self.way].waiting:
+            times[self.way] = measured
+        return way_to_go_on(self.experience.model, times, self.way)
+
+    def expect(self, way: Gradients | None, steps: int) -> None:
+        """Assumes the times of a way that begins now, or with None those of rounds, until reports replace them."""
+        measures = self.measures
+        step = self.computing
+        waiting = 0
+        if way is not None:
+            time = self.times(self.link, steps)[way]
+            waiting = round((time.compressing + time.waiting) * SECOND)
+            self.assume(waiting=waiting)
+        if step != measures.step:
+            self.assume(step=step, fastest_step=measures.fastest_step * step // measures.step)
+        self.experience.expect(step, waiting)

@@ -7,12 +7,9 @@ import torch
 from torch import Tensor
 
 from disttrain.compression import RowColumn
-from disttrain.compression.grouped_mean import group_wire_bytes
-from disttrain.core.parameters import Layout
 from disttrain.strategies.compressed import CompressedConfig, QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig, GradientConfig
 from disttrain.worlds.process.memory import capacity_bytes
-from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
 class Gradients(IntEnum):
@@ -52,13 +49,10 @@ DELAY_BYTES = 12
 SAME_RECIPE = "your recipe stays as it is: keep the learning rate and the schedule that you would use with DDP"
 
 
-def compressed_bytes(layout: Layout, num_workers: int, group_size: int) -> dict[Gradients, int]:
-    """Returns what a group of workers sends to the others in a step, for each way that compresses."""
-    groups = num_workers // group_size
-    four = group_wire_bytes(QuantizedConfig(bits=4), layout, group_size, groups)
-    two = group_wire_bytes(QuantizedConfig(bits=2), layout, group_size, groups)
-    cast = all_reduce_wire_bytes(2 * layout.numel, groups)
-    return {Gradients.CAST: cast, Gradients.FOUR_BITS: four, Gradients.TWO_BITS: two, Gradients.LATE: two}
+def allowed_ways(may_compress: bool, may_delay: bool) -> list[Gradients]:
+    if not may_compress:
+        return [Gradients.EXACT]
+    return [way for way in Gradients if may_delay or way != Gradients.LATE]
 
 
 def has_room_for_the_delay(x: Tensor) -> bool:

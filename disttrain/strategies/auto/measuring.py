@@ -3,6 +3,7 @@
 A worker's measurements count only after all workers have gathered them, as integers. Times are in microseconds.
 """
 
+from collections import deque
 from typing import NamedTuple
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from disttrain.strategies.local_updates.reports import SECOND as SECOND, Report
 from disttrain.worlds.timer import StepTimer
+from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU, World
 
 FIRST_PROBE = 2**12
@@ -19,6 +21,8 @@ LONG_ENOUGH = SECOND // 5
 """Probes grow until one takes this long, besides its latency. So the thinnest link is measured in about a second, too."""
 MOST_GROWTH = 4
 """The maximum factor from one message's size to the next."""
+LATEST_STEPS = 8
+"""The steps in which compressing is told from waiting. A way's earlier steps may have compiled its kernels."""
 
 
 class Measures(NamedTuple):
@@ -58,6 +62,32 @@ def summarize_reports(rows: Tensor) -> Measures:
         workers=len(reports),
         fingerprints=len({report.fingerprint for report in reports}),
     )
+
+
+class CompressingShare:
+    """Measures how much of this worker's waiting in its latest steps was for its own compressing, and not for the link."""
+
+    def __init__(self, traffic: Traffic) -> None:
+        self._traffic = traffic
+        self._began: tuple[float, float] | None = None
+        self._steps = deque[tuple[float, float]](maxlen=LATEST_STEPS)  # the seconds of compressing, and of all waiting
+
+    def begin_step(self) -> None:
+        self._began = (self._traffic.coding_seconds, self._traffic.exposed_seconds)
+
+    def end_step(self) -> None:
+        if self._began is not None:
+            compressing, waiting = self._began
+            self._steps.append((self._traffic.coding_seconds - compressing, self._traffic.exposed_seconds - waiting))
+        self._began = None
+
+    @property
+    def percent(self) -> int:
+        """The share in percent; -1 if no step is timed, as after a resume."""
+        if not self._steps:
+            return -1
+        compressing, waiting = map(sum, zip(*self._steps, strict=True))
+        return round(100 * compressing / waiting) if waiting > 0 else 0
 
 
 class LinkSpeed(NamedTuple):

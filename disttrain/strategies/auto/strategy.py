@@ -22,6 +22,7 @@ from disttrain.strategies.auto.choice import FIRST_STEPS, Choice, ExchangeMode
 from disttrain.strategies.auto.chooser import Chooser
 from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND, RoundSettings
 from disttrain.strategies.auto.estimates import SpeedEstimates
+from disttrain.strategies.auto.experience import STATES
 from disttrain.strategies.auto.gradients import CONFIGS, WITH_FULL_ERRORS, Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.auto.peers import ReplicaPeers
@@ -77,7 +78,7 @@ class Auto(
     one_result = True
     lockstep = True
     temporary_copies = ThinLink.temporary_copies
-    optional_state = ThinLink.optional_state
+    optional_state = (*ThinLink.optional_state, *STATES)
     fewest_steps_to_refine = FEWEST_STEPS_TO_REFINE
 
     def __init__(self, config: "AutoConfig") -> None:
@@ -187,6 +188,8 @@ class Auto(
     # --- switching ----------------------------------------------------------------------------------------------------
 
     def _choose(self) -> None:
+        if self.delegate is not None and self.late_gradients is not None:
+            self.delegate.settle()  # a probe needs the link to itself
         chosen = self._chooser.choose()
         if chosen is None:
             return
@@ -452,7 +455,8 @@ def _with_prefix(states: Mapping[str, Tensor]) -> dict[str, Tensor]:
 @strategies.register
 class AutoConfig(StrategyConfig):
     """The run measures its first steps and the link. It then averages gradients in every step if the link suits them: exactly,
-    or in 16, 4 or 2 bits. Otherwise it takes ``thin_link`` with rounds as short as the link allows."""
+    or in 16, 4 or 2 bits, whichever learns fastest with the time for compressing. Otherwise it takes ``thin_link`` with rounds as
+    short as the link allows."""
 
     name: Literal["auto"] = "auto"
     runs: ClassVar = Auto
@@ -464,7 +468,7 @@ class AutoConfig(StrategyConfig):
     """The time that a message takes from one worker to another. It is measured if the link is."""
     step_time: Annotated[Duration, Field(gt=0)] | None = None
     """The time of a step. null: it is measured. If this and link are set, the choice depends on no clock, so a run without
-    late rounds can be repeated exactly, and simulated."""
+    late rounds can be repeated exactly, and simulated. Compressing then counts with a GPU's modelled time, on any device."""
     waits: bool = False
     """Whether the workers of an elastic run wait for a round that is late. Otherwise they train on, and its mean lands when it
     arrives. The workers of other runs always wait."""

@@ -14,12 +14,12 @@ from typing import Any
 from disttrain.config import RunConfig, amended, dump
 from disttrain.core.errors import UserError
 from disttrain.strategies import AutoConfig, CO2Config
+from disttrain.strategies.auto.timeline import Link
 from disttrain.tools.comparing.jobs import Failure, Job, Measured, PredictionJob, Trained, TrainingJob
 from disttrain.tools.comparing.rates import factors_to_try, with_rate_factor
 from disttrain.tools.comparing.rows import DDP, ComparedRow
 from disttrain.tools.comparing.runner import Runner
 from disttrain.tools.planning.choice import ForecastInputs, Worker, built_in_like, fitted
-from disttrain.tools.planning.prediction import Link
 
 SEARCH_SEED = 1000
 """The search's seed is the config's plus this."""

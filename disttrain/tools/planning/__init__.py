@@ -1,8 +1,9 @@
 """``disttrain plan``: predicts before a run which strategy suits a link, and whether several machines beat one.
 
 Begin with ``plan`` in `command.py`. It times a step (`trial.py`), dry-runs each strategy to predict its step time on the link
-(`prediction.py`), and compares the strategies (`choice.py`). `messages.py` has the real model's messages, `host.py` their way
-through a host, and `gpu_coding.py` their coding on a GPU. `memory.py` and `activations.py` estimate the memory of a worker.
+(`prediction.py`), and compares the strategies (`choice.py`). `messages.py` has the real model's bytes, and `host.py` their way
+through a host. The model of a step's time is that of `strategies/auto/step_time.py`.
+`memory.py` and `activations.py` estimate the memory of a worker.
 `sharding.py` has what FSDP changes, and `advice.py` further lines of the output.
 """
 

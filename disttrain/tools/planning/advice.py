@@ -12,7 +12,7 @@ from disttrain.core.formatting import readable_bytes
 from disttrain.hub.protocol.announcements import WORTH_A_COORDINATOR
 from disttrain.hub.protocol.bucket_costs import DailyUse
 from disttrain.strategies import CO2Config, DPSGDConfig, StrategyConfig
-from disttrain.strategies.auto.decision import LinkLoad, decide
+from disttrain.strategies.auto.decision import LinkLoad
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import ExtraWorkerGain
 from disttrain.strategies.gossip.engine import GossipConfig
@@ -51,8 +51,7 @@ def daily_use_of_auto(situation: ForecastInputs) -> tuple[str, DailyUse]:
     sites, step_microseconds = len(situation.workers), max(1, round(situation.compute_seconds * SECOND))
     cost_saving = CostSaving.for_a_bucket(situation.steps)
     load = LinkLoad.of(situation.layout, situation.entry_bytes, sites, elastic=True, cost_saving=cost_saving)
-    rounds = decide(load, situation.link.speed, step_microseconds, step_microseconds, may_average_gradients=False)
-    assert rounds is not None
+    rounds = load.rounds(situation.link.speed, step_microseconds)
     sizes = [load.fragment_bytes] * load.fragments + [REPORT_BYTES]
     return f"auto's rounds of {rounds.period} steps", DailyUse.of(sites, sizes, rounds.period * situation.compute_seconds)
 

@@ -1,8 +1,8 @@
 """Compares strategies on a given link with each other and with one machine alone, for ``disttrain plan``.
 
 A strategy that sends less makes more steps in the same time, but learns a little less in each step. A ``Forecast`` accounts for
-both effects. The choice itself is made in ``strategies/auto/decision.py``, as it is for ``auto``. Only for
-hosts with several devices, or a sharded model, does it follow from the forecasts: see :func:`forecast_to_take`.
+both effects. The ways of averaging gradients are timed and ranked by `strategies/auto/step_time.py`, as they are for ``auto``.
+The advice follows from the forecasts: see :func:`forecast_to_take`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,10 +16,21 @@ from disttrain.core.parameters import Layout
 from disttrain.optim import OptimizerConfig
 from disttrain.optim.probing import SIDE
 from disttrain.strategies import AutoConfig, CO2Config, RareGossipConfig
-from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND, LinkLoad, RoundSettings, Timing, decide, shortest_rounds
-from disttrain.strategies.auto.gradients import CONFIGS, DELAY_BYTES, SHARES, WITH_FULL_ERRORS, Gradients
+from disttrain.strategies.auto.compressing import Senders, compressing_seconds, messages_of, trial_seconds
+from disttrain.strategies.auto.decision import (
+    FRAGMENTS,
+    SHORTEST_ROUND,
+    LinkLoad,
+    RoundSettings,
+    Timing,
+    shortest_rounds,
+    way_to_begin,
+)
+from disttrain.strategies.auto.gradients import CONFIGS, DELAY_BYTES, SHARES, WITH_FULL_ERRORS, Gradients, allowed_ways
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradients, speedup_of_rounds
+from disttrain.strategies.auto.step_time import StepModel, best_way
+from disttrain.strategies.auto.timeline import BACKWARD_SHARE, Link
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.compressed import CompressedConfig, EControlConfig, EF21Config, QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig, InGroupsConfig
@@ -29,17 +40,16 @@ from disttrain.strategies.optimizer_kind import Steps
 from disttrain.strategies.thin_link.config import ThinLinkConfig
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
 from disttrain.strategies.thin_link.offload import state_bytes
-from disttrain.tools.planning import gpu_coding, gpu_costs
 from disttrain.tools.planning.host import ONE_PROCESS, Host
 from disttrain.tools.planning.messages import (
     bucket_bytes,
     group_size_of,
-    messages_of,
+    senders_of,
     sends_by_parts,
     temporary_bytes,
     times_as_many_bytes,
 )
-from disttrain.tools.planning.prediction import BACKWARD_SHARE, Link, Rehearsal, RunTimes, rehearse, stand_in
+from disttrain.tools.planning.prediction import Rehearsal, RunTimes, rehearse, stand_in
 from disttrain.worlds.hosts import Hosts
 
 ALONE = "one machine alone"
@@ -111,7 +121,12 @@ class ForecastInputs(NamedTuple):
     @property
     def backward_share(self) -> float:
         """The share of a step that all of its backward passes take."""
-        return gpu_costs.BACKWARD_SHARE if self.has_gpus else BACKWARD_SHARE
+        return self.model.senders.backward_share
+
+    @property
+    def model(self) -> StepModel:
+        senders = Senders(len(self.workers), self.devices, self.is_sharded, self.has_gpus)
+        return StepModel(self.layout, self.entry_bytes, senders, self.passes)
 
     @property
     def compute_seconds(self) -> float:
@@ -152,9 +167,7 @@ class ForecastInputs(NamedTuple):
         if size > 1:
             hosts = Hosts.of([worker // size for worker in range(load.num_workers)], rank=0)
             load = load._replace(crowding_percent=round(100 * hosts.crowding))
-        if self.compresses_gradients:
-            load = load.with_compression(self.layout, size)
-        return load if self.has_room_for_the_delay else load.without_the_delay()
+        return load
 
     @property
     def step_microseconds(self) -> int:
@@ -167,9 +180,16 @@ class ForecastInputs(NamedTuple):
 
     @property
     def gradients(self) -> Gradients | None:
-        """The way in which ``auto`` would average gradients; None if it would make rounds."""
-        load, step = self.load, self.step_microseconds
-        return load.cheapest_gradients(self._speed_under(load), step, step)
+        """The way in which ``auto`` would average gradients; None if it would make rounds.
+
+        On this CPU, it would measure what the forecasts have timed. Elsewhere, it begins with a GPU's modelled costs.
+        """
+        model = self._replace(has_gpus=not self.is_here, passes=1).model
+        times = {}
+        for way in allowed_ways(self.compresses_gradients, self.has_room_for_the_delay):
+            measured = forecast(CONFIGS[way], self).coding_seconds if self.is_here else None
+            times[way] = model.time(way, self.link, self.compute_seconds, measured)
+        return way_to_begin(model, self.link, times)
 
     @property
     def strategy_of_auto(self) -> StrategyConfig:
@@ -180,8 +200,10 @@ class ForecastInputs(NamedTuple):
 
     def decision(self, may_average_gradients: bool = True) -> RoundSettings | None:
         """Returns what ``auto`` decides once each worker's share fits its speed, so that all steps take equally long."""
-        load, step = self.load, self.step_microseconds
-        return decide(load, self._speed_under(load), step, step, may_average_gradients)
+        if may_average_gradients and self.gradients is not None:
+            return None
+        load = self.load
+        return load.rounds(self._speed_under(load), self.step_microseconds)
 
     def without(self, number: int) -> "ForecastInputs":
         """Returns the situation without worker ``number``. The other workers divide the same batch."""
@@ -261,7 +283,8 @@ def rehearsal_of(
     overlap: float = BACKWARD_SHARE,
 ) -> Rehearsal:
     """Dry-runs a strategy on a small stand-in for the model, and scales the result up. This needs little time and memory."""
-    small, portions = stand_in(layout), messages_of(config, layout, num_workers, host).portions
+    small = stand_in(layout)
+    portions = messages_of(config, layout, senders_of(config, num_workers, host)).portions
     rehearsal = rehearse(config.build(), torch.zeros(1, small.d), small, num_workers, has_adam, host, steps, portions, overlap)
     return rehearsal.scaled(layout.numel / small.numel, times_as_many_bytes(config, layout, small, num_workers, host))
 
@@ -312,7 +335,11 @@ def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
     rehearsal = _rehearsal_in(situation, rehearsed)
     coding = _coding_seconds(with_period, situation, rehearsal.own_seconds / longer)
     compute = situation.compute_seconds + (coding or 0.0)
-    seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
+    way = next((way for way, each in CONFIGS.items() if each == config), None)
+    if way is None:
+        seconds = rehearsal.step_seconds(compute * longer, situation.link) / longer
+    else:
+        seconds = situation.model.time(way, situation.link, situation.compute_seconds, coding or 0.0).total
     computing, worth = situation.compute_seconds / seconds, None
     if (share := _share_of_gradients(config)) is not None:
         worth = speedup_of_gradients(situation.speed, computing, share)
@@ -324,14 +351,14 @@ def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
 
 def _coding_seconds(config: StrategyConfig, situation: ForecastInputs, seconds_here: float) -> float | None:
     """Returns what a strategy's own computing adds to a step. It is modelled for GPUs, and timed for CPUs like this one."""
-    host, layout = situation.host, situation.layout
+    senders = senders_of(config, len(situation.workers), situation.host)
     if situation.has_gpus:
-        messages = messages_of(config, layout, len(situation.workers), host)
-        backward_seconds = situation.backward_share * situation.compute_seconds
-        return gpu_coding.coding_seconds(config, layout, messages, host, backward_seconds)
+        period = config.build().period
+        return compressing_seconds(config, situation.layout, senders, period * situation.compute_seconds) / period
     if not situation.is_here:
         return None
-    return seconds_here / situation.devices if situation.is_sharded else seconds_here
+    own = seconds_here / situation.devices if situation.is_sharded else seconds_here
+    return own + trial_seconds(config, situation.layout, senders)  # a dry run has no optimizer
 
 
 def _worth_of_rounds(config: ThinLinkConfig, situation: ForecastInputs, computing: float, link_seconds: float) -> Speedup:
@@ -378,7 +405,8 @@ def _as_auto_is_told(config: AutoConfig, situation: ForecastInputs) -> ForecastI
     """Returns the situation with the link and the step time of ``auto``'s own settings, by which it decides."""
     link = situation.link if config.link is None else Link(config.link, config.latency, measured=False)
     workers = (Worker(config.step_time or situation.compute_seconds, link),) * len(situation.workers)
-    return situation._replace(workers=workers, compresses_gradients=config.compresses_gradients)
+    is_timed = situation.is_here and (config.link is None or config.step_time is None)
+    return situation._replace(workers=workers, is_here=is_timed, compresses_gradients=config.compresses_gradients)
 
 
 def _is_as_under_auto(config: ThinLinkConfig, steps: int | None) -> bool:
@@ -399,13 +427,13 @@ def forecasts(situation: ForecastInputs) -> list[Forecast]:
     alone = Forecast(None, situation.batch_seconds, 0.0, 0.0, 0, Speedup(1.0))
     if len(situation.workers) == 1:
         return [alone]
-    return [alone, *_forecasts_of_gradients(situation), _forecast_of_rounds(situation)]
+    return [alone, *_forecasts_of_gradients(situation).values(), _forecast_of_rounds(situation)]
 
 
-def _forecasts_of_gradients(situation: ForecastInputs) -> list[Forecast]:
+def _forecasts_of_gradients(situation: ForecastInputs) -> dict[Gradients, Forecast]:
     """Returns them from the most exact way on. Sharded workers have no ``ddp``, which would shard one model over all hosts."""
     ways = [way for way in CONFIGS if way != Gradients.EXACT or not situation.is_sharded]
-    return [forecast(CONFIGS[way], situation) for way in ways]
+    return {way: forecast(CONFIGS[way], situation) for way in ways}
 
 
 def _forecast_of_rounds(situation: ForecastInputs) -> Forecast:
@@ -432,19 +460,18 @@ def with_state_of_rounds(of_auto: Forecast, situation: ForecastInputs) -> Foreca
 
 
 def forecast_to_take(situation: ForecastInputs) -> Forecast:
-    """Returns the forecast to advise. That is ``auto``'s choice, unless workers have several devices or are sharded.
+    """Returns the row to advise: the way of averaging gradients that learns fastest, because all ways keep the recipe.
 
-    For those it is the way of averaging gradients that learns fastest, because all ways keep the recipe and about DDP's loss. A
-    less exact way must be clearly faster. Rounds are left for links on which no way beats one machine.
+    Rounds need a recipe of their own. They compete where no way beats one machine, and where ``auto`` would make them among
+    workers of one device each.
     """
-    if situation.host.is_one_worker:
-        return forecast_of_auto(situation)
-    too_large = None if situation.has_room_for_the_delay else CONFIGS[Gradients.LATE]
-    best, *others = (each for each in _forecasts_of_gradients(situation) if each.strategy != too_large)
-    for other in others:
-        if other.speedup >= NEARLY * best.speedup:
-            best = other
-    return best if best.speedup >= NEARLY else max(best, _forecast_of_rounds(situation), key=lambda each: each.speedup)
+    is_one_worker = situation.host.is_one_worker
+    allowed = allowed_ways(situation.compresses_gradients or not is_one_worker, situation.has_room_for_the_delay)
+    rows = _forecasts_of_gradients(situation)
+    best = rows[best_way({way: row.speedup for way, row in rows.items() if way in allowed})]
+    if best.speedup < NEARLY or (is_one_worker and situation.gradients is None):
+        return max(best, _forecast_of_rounds(situation), key=lambda each: each.speedup)
+    return best
 
 
 def rounds_that_gain(situation: ForecastInputs) -> RoundSettings | None:

@@ -23,10 +23,10 @@ from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.recording.display import Display
 from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.announcements import SPEEDUP_ADVICE, budget_text, decision_text
-from disttrain.strategies.auto.decision import MOST_WAITING_PERCENT
 from disttrain.strategies.auto.gradients import CONFIGS, SAME_RECIPE, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, RateFactors
+from disttrain.strategies.auto.timeline import Link
 from disttrain.strategies.every_step import GradientConfig
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.strategies.thin_link.config import ThinLinkConfig
@@ -51,7 +51,6 @@ from disttrain.tools.planning.choice import (
 from disttrain.tools.planning.host import ONE_PROCESS
 from disttrain.tools.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, outline_of
 from disttrain.tools.planning.messages import group_size_of
-from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.sharding import (
     OVER_ALL_HOSTS,
     PLAIN_FSDP,
@@ -287,10 +286,8 @@ def better_row(situation: ForecastInputs, rows: Sequence[Forecast]) -> str:
     best = max(rows, key=lambda each: each.speedup)
     if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_to_take(situation).speedup):
         return ""
-    if not situation.host.is_one_worker:
-        return f"{best}, which may learn faster in this run" + ", but needs a recipe of its own" * (not best.name)
-    rule = f"auto takes the most exact gradients for which workers would wait at most {MOST_WAITING_PERCENT} % of a step"
-    return f"{best}, which may learn faster in this run. But {rule}, and otherwise makes rounds"
+    recipe = "" if isinstance(best.strategy, GradientConfig) else ", but needs a recipe of its own"
+    return f"{best}, which may learn faster in this run{recipe}"
 
 
 # --- options -----------------------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from math import inf
 from typing import NamedTuple
 
-from disttrain.tools.planning import gpu_costs
+from disttrain.strategies.auto import gpu_costs
 
 
 class Host(NamedTuple):

@@ -1,42 +1,22 @@
 """The messages in which a strategy sends the gradients of the real model, for which a dry run has only a stand-in."""
 
-from collections import Counter
-from collections.abc import Iterable
-from functools import lru_cache
-from math import ceil, prod
-from typing import NamedTuple
-
 from disttrain.compression import PowerSGD, RowColumn
 from disttrain.compression.compact_error import COMPACT_KINDS, error_bytes
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.grouped_mean import exchange_between, group_wire_bytes, stacking_for
-from disttrain.compression.reducers import TwoPhase
-from disttrain.compression.stacks import FLAT, LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, Stacking
+from disttrain.compression.grouped_mean import group_wire_bytes
+from disttrain.compression.stacks import LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS
 from disttrain.compression.vector_passes import OTHER_PIECES
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout
 from disttrain.driver.routes.gradient_jobs import least_entries
+from disttrain.strategies.auto.compressing import Senders
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.compressed import CompressedConfig
 from disttrain.strategies.every_step import InGroupsConfig
-from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.tools.planning.host import Host
-from disttrain.tools.planning.prediction import Portion, buckets, portions_of
 
 CODING_BYTES, JOINING_BYTES = 30, 8
 """The temporary memory for each entry of a process's part of a message, and of a whole message that a group cuts and joins."""
 PIECE_BYTES = 12
 """The temporaries of coding alone, for each entry of a piece."""
-
-
-class Messages(NamedTuple):
-    """One exchange of the whole model."""
-
-    portions: tuple[Portion, ...]
-    calls: int
-    """How often a GPU calls the coder: for each shape in a message, and for each piece of large tensors."""
-    decoded: int
-    """How many payloads of the size of its own a process decodes."""
-    has_two_phases: bool
 
 
 def group_size_of(config: StrategyConfig, host: Host) -> int:
@@ -61,52 +41,8 @@ def _senders(config: StrategyConfig, num_hosts: int, host: Host) -> int:
     return num_hosts * host.workers // group_size_of(config, host)
 
 
-@lru_cache(maxsize=32)
-def messages_of(config: StrategyConfig, layout: Layout, num_hosts: int, host: Host) -> Messages:
-    senders, num_parts = _senders(config, num_hosts, host), num_parts_of(config, host)
-    has_two_phases = _has_two_phases(config, layout, senders, host)
-    if sends_by_parts(config, host):
-        own, stacking = _stacking(config, layout, host, senders if has_two_phases else 1)
-        sent = [[(each.unit, each.numel) for stack in message for each in stack.segments] for message in stacking.messages]
-        calls = sum(_calls((stack.shape for stack in message), stacking.num_parts) for message in stacking.messages)
-        portions = portions_of(sent, own)
-    else:
-        least = least_entries(layout) if isinstance(config, InGroupsConfig) else 0
-        is_one_job = isinstance(config, LocalUpdatesConfig) or bool(getattr(config, "delay", False))
-        together = [list(layout.units)] if is_one_job else buckets(layout.units, least)
-        calls = sum(_calls((unit.shape for unit in units), num_parts) for units in together)
-        portions = portions_of([[(unit, unit.numel) for unit in units] for units in together], layout)
-    return Messages(portions, calls, 2 if has_two_phases else senders, has_two_phases)
-
-
-def _has_two_phases(config: StrategyConfig, layout: Layout, senders: int, host: Host) -> bool:
-    if isinstance(config, CompressedConfig):
-        return isinstance(exchange_between(config, layout, num_parts_of(config, host), senders), TwoPhase)
-    if isinstance(config, CompressedMeanConfig):
-        return isinstance(CompressedMean(config).exchange_for(layout.units, senders, config.reducer), TwoPhase)
-    return False
-
-
-def _stacking(config: StrategyConfig, layout: Layout, host: Host, num_servers: int) -> tuple[Layout, Stacking]:
-    """Returns the parameters that a process has, and their stacks."""
-    own, num_parts = _shards_of(layout, host.devices) if host.is_sharded else layout, group_size_of(config, host)
-    if isinstance(config, CompressedConfig):
-        return own, stacking_for(config, own, layout, num_parts, num_servers)
-    return own, Stacking(own, lambda _: FLAT, num_parts, num_servers)
-
-
-def _shards_of(layout: Layout, devices: int) -> Layout:
-    """Returns the rows of each parameter that FSDP gives to a host's first process."""
-    units, offset = [], 0
-    for unit in layout.units:
-        rows, *others = unit.shape or (1,)
-        units.append(Unit(unit.name, (ceil(rows / devices), *others), offset))
-        offset += units[-1].numel
-    return Layout(tuple(units), offset)
-
-
-def _calls(shapes: Iterable[tuple[int, ...]], num_parts: int) -> int:
-    return sum(ceil(count * prod(shape) / num_parts / OTHER_PIECES) for shape, count in Counter(shapes).items())
+def senders_of(config: StrategyConfig, num_hosts: int, host: Host) -> Senders:
+    return Senders(_senders(config, num_hosts, host), num_parts_of(config, host), host.is_sharded, host.has_gpus)
 
 
 def times_as_many_bytes(config: StrategyConfig, layout: Layout, small: Layout, num_hosts: int, host: Host) -> float:

@@ -1,7 +1,7 @@
 """Predicts how long a strategy's steps take over a slow link.
 
 :func:`rehearse` makes a dry run: it runs the strategy for a few rounds in this process, without computing gradients, and records
-what the strategy sends and when it waits. :func:`replay` adds up the times that these events take over a given link. So the
+what the strategy sends and when it waits. `strategies/auto/timeline.py` adds up these events' times over a link. So the
 prediction needs no formula for each strategy. A small :func:`stand_in` replaces a large model, and its bytes are scaled up.
 If a host has several workers, the strategy finds its groups as in a run, and only the bytes that leave a host count for the link.
 
@@ -13,19 +13,28 @@ messages.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count
-from math import inf
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.core.parameters import Layout, Unit
-from disttrain.core.quantities import PAYLOAD_SHARE
-from disttrain.strategies.auto.announcements import link_text
-from disttrain.strategies.auto.decision import BUCKET
-from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
+from disttrain.strategies.auto.timeline import (
+    BACKWARD_SHARE,
+    ComputeEvent,
+    Event,
+    Link,
+    Portion,
+    SendEvent,
+    WaitEvent,
+    buckets,
+    in_portions,
+    portions_of,
+    replay,
+    times_of,
+)
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import delays_gradients, late_gradients_of, round_engine_of, rounds_of
 from disttrain.strategies.thin_link.strategy import ThinLink
@@ -35,93 +44,9 @@ from disttrain.worlds.stacked_world import AbsentLane
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import InFlight, Lane, World, members_of, row_bytes
 
-FIRST_BUCKET = 2**20
-"""The bytes of gradients that DDP collects before it sends its first bucket."""
-BACKWARD_SHARE = 0.5
-"""The share of a CPU's step in which gradients appear, one after another. The rest is forward and the optimizer."""
 ROUNDS = 3
 STAND_IN_LAYERS, STAND_IN_WIDTH = 64, 128
 """The number and width of the square matrices that replace a model in a dry run, if the model is larger than they are."""
-
-
-class Link(NamedTuple):
-    bits_per_second: float
-    latency_seconds: float = 0.0
-    measured: bool = True
-    """Whether the bandwidth was measured with payloads. If not, headers of packets take a part of it."""
-    most_bytes_per_second: float = inf
-    """The limit of the transport, which may be lower than the link's."""
-
-    @property
-    def bytes_per_second(self) -> float:
-        """The rate of payloads."""
-        return min(self.bits_per_second * (1.0 if self.measured else PAYLOAD_SHARE) / 8, self.most_bytes_per_second)
-
-    @property
-    def speed(self) -> LinkSpeed:
-        """The link as ``auto`` would measure it."""
-        return LinkSpeed(round(self.bytes_per_second), round(self.latency_seconds * SECOND))
-
-    def seconds(self, message: SendEvent) -> float:
-        on_the_link = max(message.wire_bytes / self.bytes_per_second, message.least_seconds)
-        return on_the_link + message.inside_seconds + message.hops * self.latency_seconds
-
-    def __str__(self) -> str:
-        return link_text(self.bits_per_second, self.latency_seconds)
-
-
-class ComputeEvent(NamedTuple):
-    """A worker computes for a share of a step's time."""
-
-    share: float
-
-
-class SendEvent(NamedTuple):
-    """A worker starts an exchange, in which it sends ``wire_bytes``. The exchange pays the link's latency ``hops`` times."""
-
-    number: int
-    wire_bytes: int
-    hops: int = 0
-    least_seconds: float = 0.0
-    """The time that its bytes take on any link, because gloo sends them over one connection."""
-    inside_seconds: float = 0.0
-    """The further time that it takes inside the host."""
-
-    def scaled(self, factor: float) -> SendEvent:
-        return self._replace(
-            wire_bytes=round(self.wire_bytes * factor),
-            least_seconds=self.least_seconds * factor,
-            inside_seconds=self.inside_seconds * factor,
-        )
-
-
-class WaitEvent(NamedTuple):
-    """A worker needs the result of the exchange with this number."""
-
-    number: int
-
-
-Event: TypeAlias = ComputeEvent | SendEvent | WaitEvent
-
-
-def replay(events: Sequence[Event], step_seconds: float, link: Link) -> float:
-    """Returns the seconds that the events take."""
-    return times_of(events, step_seconds, link)[-1]
-
-
-def times_of(events: Sequence[Event], step_seconds: float, link: Link) -> list[float]:
-    """Returns the time at the start and after each event. Exchanges use the link one after another, while the worker computes."""
-    now = free = 0.0
-    arrivals, times = {}, [now]
-    for event in events:
-        if isinstance(event, ComputeEvent):
-            now += event.share * step_seconds
-        elif isinstance(event, SendEvent):
-            arrivals[event.number] = free = max(now, free) + link.seconds(event)
-        else:
-            now = max(now, arrivals[event.number])
-        times.append(now)
-    return times
 
 
 class RunTimes(NamedTuple):
@@ -195,24 +120,6 @@ def stand_in(layout: Layout) -> Layout:
     return Layout(tuple(units), STAND_IN_LAYERS * numel)
 
 
-class Portion(NamedTuple):
-    """A message with some of a step's gradients."""
-
-    ready: float
-    """The share of backward that has passed when the message is complete."""
-    share: float
-    """Its share of all entries."""
-
-
-def portions_of(messages: Sequence[Sequence[tuple[Unit, int]]], layout: Layout) -> tuple[Portion, ...]:
-    """Describes ``messages`` that have so many entries of each parameter. Backward's time is taken to grow with the entries."""
-    portions, ready, numel = [], 0.0, layout.numel
-    for message in messages:
-        ready = max(ready, 1 - min(unit.offset for unit, _ in message) / layout.d)
-        portions.append(Portion(ready, sum(entries for _, entries in message) / numel))
-    return tuple(portions)
-
-
 @torch.no_grad()
 def rehearse(
     strategy: Strategy,
@@ -234,7 +141,7 @@ def rehearse(
         overlap: the share of a step in which these appear.
     """
     stage = EventRecordingWorld.of_hosts(num_workers, host)
-    portions = portions or portions_of([[(unit, unit.numel) for unit in units] for units in buckets(layout.units)], layout)
+    portions = portions or portions_of(buckets(layout.units), layout)
     strategy.context.total_steps = steps
     strategy.begin(x, layout, stage)
     engine = round_engine_of(strategy)
@@ -284,18 +191,8 @@ def _reduce(
         flight = strategy.gradients.start(strategy.reduce, strategy.layout.units, parts)
     whole = stage.events.pop()
     assert isinstance(whole, SendEvent)
-    stage.events.extend(_in_portions(whole, portions, overlap))
+    stage.events.extend(in_portions(whole, portions, overlap))
     flight.take()
-
-
-def _in_portions(whole: SendEvent, portions: Sequence[Portion], overlap: float) -> Iterator[Event]:
-    ready = sent = 0.0
-    for portion in portions:
-        yield ComputeEvent(overlap * (portion.ready - ready))
-        wire_bytes = round(whole.wire_bytes * (sent + portion.share)) - round(whole.wire_bytes * sent)  # so the sum is exact
-        yield whole.scaled(portion.share)._replace(wire_bytes=wire_bytes)
-        ready, sent = portion.ready, sent + portion.share
-    yield ComputeEvent(overlap * (1 - ready))
 
 
 def _reduce_late(strategy: Strategy, gradients: Tensor, events: list[Event], num_messages: int) -> None:
@@ -306,19 +203,6 @@ def _reduce_late(strategy: Strategy, gradients: Tensor, events: list[Event], num
     for place, event in enumerate(events[first:], first):
         if isinstance(event, SendEvent):
             events[place] = event._replace(hops=event.hops * num_messages)
-
-
-def buckets(units: Sequence[Unit], least_entries: int = 0) -> list[list[Unit]]:
-    """Divides parameters into buckets as DDP does, the last parameters first. Buckets are joined up to ``least_entries``."""
-    found: list[list[Unit]] = [[]]
-    entries = 0
-    for unit in reversed(units):
-        if 4 * entries >= (FIRST_BUCKET if len(found) == 1 else BUCKET) and entries >= least_entries:
-            found.append([])
-            entries = 0
-        found[-1].append(unit)
-        entries += unit.numel
-    return found
 
 
 HOPS: Mapping[str, Callable[[int], int]] = {

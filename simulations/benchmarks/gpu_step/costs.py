@@ -5,4 +5,4 @@ from types import SimpleNamespace
 
 from simulations.shared.places import ROOT
 
-COSTS = SimpleNamespace(**runpy.run_path(str(ROOT / "disttrain/tools/planning/gpu_costs.py")))
+COSTS = SimpleNamespace(**runpy.run_path(str(ROOT / "disttrain/strategies/auto/gpu_costs.py")))

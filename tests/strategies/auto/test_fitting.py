@@ -17,8 +17,8 @@ from disttrain.strategies.auto.decision import (
 from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import LinkSpeed
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
+from disttrain.strategies.auto.timeline import ComputeEvent, Link, SendEvent, WaitEvent, replay
 from disttrain.strategies.local_updates.timetable import Timetable
-from disttrain.tools.planning.prediction import ComputeEvent, Link, SendEvent, WaitEvent, replay
 
 STEP = 100_000
 timings = st.builds(

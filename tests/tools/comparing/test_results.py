@@ -3,10 +3,10 @@
 import pytest
 
 from disttrain.config import RunConfig
+from disttrain.strategies.auto.timeline import Link
 from disttrain.tools.comparing.notes import as_fast_as_the_winner, notes_on
 from disttrain.tools.comparing.results import ComparisonResults, RowResult, share_of_gain
 from disttrain.tools.comparing.study import Conditions
-from disttrain.tools.planning.prediction import Link
 
 CONDITIONS = Conditions(RunConfig(), 2, Link(1e6), None, "cpu", 100, True, 1)
 

@@ -6,10 +6,10 @@ import pytest
 
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import CO2Config, DDPCastConfig, DDPConfig, EControlConfig, LocalSGDConfig, RareGossipConfig
-from disttrain.tools.planning import gpu_costs
+from disttrain.strategies.auto import gpu_costs
+from disttrain.strategies.auto.timeline import Link
 from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast, forecast_to_take, times_of_run
 from disttrain.tools.planning.command import advice
-from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.sharding import forecasts_of_fsdp
 from tests.tools.planning.plans import planned
 from tests.training.small_run import write_config
