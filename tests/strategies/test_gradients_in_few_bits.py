@@ -262,16 +262,16 @@ def under_auto(world, links):
     return found
 
 
-def test_auto_takes_the_cheapest_gradients_that_the_link_suits_and_says_that_the_recipe_stays(workers):
+def test_auto_takes_the_gradients_that_learn_fastest_and_says_that_the_recipe_stays(workers):
     ways = [
-        ("40mbit", "as ddp does", 33),
-        ("20mbit", "in 16 bits", 17),
-        ("8mbit", "as quantized does", 7),
-        ("4mbit", "as quantized bits=2 does", 4.5),
-        ("500kbit", "later", 4.5),
+        ({"link": "10mbit"}, "as ddp does", 33),
+        ({"link": "2mbit"}, "in 16 bits", 17),
+        ({"link": "400kbit"}, "as quantized does", 7),
+        ({"link": "90kbit", "is_known": False}, "as quantized bits=2 does", 4.5),
+        ({"link": "20kbit"}, "later", 4.5),
     ]
     rounds = [{"link": "200kbit"}, {"link": "5mbit", "compresses_gradients": False}]
-    first, second = workers(2, under_auto, [{"link": link} for link, _, _ in ways] + rounds)
+    first, second = workers(2, under_auto, [settings | {"step_time": "1s"} for settings, _, _ in ways] + rounds)
     for (_, words, most_bits), (text, bits, weights), (_, _, others) in zip(ways, first, second, strict=False):
         assert words in text
         assert "your recipe stays as it is" in text

@@ -108,13 +108,14 @@ class ChoiceAnnouncer:
             rate = self._given_link or 8 * link.bytes_per_second
             speed = link_text(rate, link.latency / SECOND)
             reasons.append(f"the link {'is set to' if self._given_link else 'carries'} {speed}")
-            reasons.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
+            if chosen.before is None:
+                reasons.append(budget_text(rate, measures.step / SECOND, strategy.world.part.whole(strategy.layout).numel))
+            else:
+                compressing = rounded_time(chosen.before.compressing * SECOND)
+                waiting = rounded_time(chosen.before.waiting * SECOND)
+                reasons.append(f"so far, compressing has added {compressing} to a step, and waiting for the link {waiting}")
         elif chosen.rounds is not None:
             reasons.append(f"a fragment's exchange {rounded_time(measures.exchange)}")
-        if chosen.before is not None:
-            compressing = rounded_time(chosen.before.compressing * SECOND)
-            waiting = rounded_time(chosen.before.waiting * SECOND)
-            reasons.append(f"so far, compressing has added {compressing} to a step, and waiting for the link {waiting}")
         if chosen.rounds is not None and self._are_too_uneven_for_gradients:
             reasons.append(
                 f"the fastest worker's step takes {rounded_time(measures.fastest_step)}, so it would wait for gradients"

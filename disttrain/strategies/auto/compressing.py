@@ -35,7 +35,7 @@ CPU_BYTES_PER_SECOND = 40e9
 """Turns the counted bytes into the time of a CPU's fused kernels: about 3 ns for an entry in four bits."""
 CALL_ENTRIES = 2**25
 """The most entries in one call of the coder."""
-MESSAGES_ALONE, MESSAGES_BY_PARTS = 64, 24
+MESSAGES_ALONE, MESSAGES_BY_PARTS = 64, 32
 """About the most messages in a step: of a worker in no group, and of processes that each send a part."""
 PART_ENTRIES = 2**20
 """The fewest entries in one process's part of a message."""

@@ -4,23 +4,26 @@ import pytest
 from hypothesis import given, strategies as st
 
 from disttrain.core.parameters import Layout, Unit
+from disttrain.strategies.auto.compressing import Senders
 from disttrain.strategies.auto.decision import (
     SHORTEST_ROUND,
     CostSaving,
-    LinkLoad,
     RoundSettings,
     Timing,
     adapted,
+    are_even,
     shortest_rounds,
-    suits_gradients,
+    way_to_begin,
+    way_to_go_on,
 )
 from disttrain.strategies.auto.gradients import Gradients
-from disttrain.strategies.auto.measuring import LinkSpeed
 from disttrain.strategies.auto.speedup import PERIODS, share_of_gain, speedup_of_rounds
+from disttrain.strategies.auto.step_time import StepModel, StepTime, best_way
 from disttrain.strategies.auto.timeline import ComputeEvent, Link, SendEvent, WaitEvent, replay
 from disttrain.strategies.local_updates.timetable import Timetable
 
 STEP = 100_000
+TINY = StepModel(Layout((Unit("weight", (75, 64), 0),), 75 * 64), 4, Senders(8))
 timings = st.builds(
     lambda sending, latency, fragments: Timing(STEP, sending + latency, latency, fragments=fragments),
     st.integers(1, 25 * STEP),
@@ -97,7 +100,9 @@ def test_through_a_hub_the_latency_lengthens_the_delay_more_than_the_rounds():
 
 def test_gradients_need_a_fast_link_and_workers_of_one_speed_but_are_not_given_up_lightly():
     def suits(waiting, fastest_step, is_averaging=False):
-        return suits_gradients(Gradients.EXACT, waiting * STEP // 100, STEP, fastest_step * STEP // 100, is_averaging)
+        times = {Gradients.EXACT: StepTime(1.0, 0.0, waiting / 100)}
+        way = way_to_go_on(TINY, times, Gradients.EXACT) if is_averaging else way_to_begin(TINY, Link(1e9), times)
+        return way is not None and are_even(100, fastest_step, is_averaging)
 
     assert suits(10, 90)
     assert not suits(20, 90)
@@ -106,11 +111,18 @@ def test_gradients_need_a_fast_link_and_workers_of_one_speed_but_are_not_given_u
     assert not suits(40, 100, is_averaging=True)
 
 
-@pytest.mark.parametrize(("bytes_per_second", "way"), [(12_000_000, Gradients.EXACT), (6_000_000, Gradients.CAST), (10**5, None)])
+@pytest.mark.parametrize(("bytes_per_second", "way"), [(10**10, Gradients.EXACT), (12_000_000, Gradients.CAST), (10**5, None)])
 def test_a_tiny_model_waits_for_its_gradients_if_coding_them_would_take_longer(bytes_per_second, way):
-    layout = Layout((Unit("weight", (75, 64), 0),), 75 * 64)
-    load = LinkLoad.of(layout, 4, 8).with_compression(layout)
-    assert load.cheapest_gradients(LinkSpeed(bytes_per_second, 0), step=1_000, fastest_step=1_000) == way
+    link = Link(8 * bytes_per_second)
+    compressing = dict(zip(Gradients, (0.0, 0.0002, 0.004, 0.008, 0.01), strict=True))
+    times = {each: TINY.time(each, link, 0.001, seconds) for each, seconds in compressing.items()}
+    assert way_to_begin(TINY, link, times) == way
+
+
+def test_a_tie_goes_to_more_bits_and_noise_changes_no_way():
+    exact, four = Gradients.EXACT, Gradients.FOUR_BITS
+    for present, expected in {None: [exact, exact, four, four], exact: [exact] * 3 + [four], four: [exact] + [four] * 3}.items():
+        assert [best_way({exact: 1.0, four: each}, present) for each in (0.99, 1.01, 1.04, 1.06)] == expected
 
 
 @given(st.integers(8, 1000), st.sampled_from(["adamw", "muon", "cosmos", "sgd"]), st.integers(100, 10_000))

@@ -1,13 +1,26 @@
 """The choice for a link: ddp where it is fast, longer rounds where it is thin, and one machine alone where that is best."""
 
+import re
+
 import pytest
 import torch
 
 from disttrain.compression import PowerSGD
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import CompressedConfig, DDPConfig, RareGossipConfig, ThinLinkConfig
+from disttrain.strategies.auto.gradients import CONFIGS
+from disttrain.strategies.auto.step_time import TIE
 from disttrain.tools.planning.advice import daily_use
-from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast, forecast_of_auto, forecasts, not_worth_adding
+from disttrain.tools.planning.choice import (
+    ForecastInputs,
+    Worker,
+    forecast,
+    forecast_of_auto,
+    forecast_to_take,
+    forecasts,
+    not_worth_adding,
+    rehearsal_of,
+)
 from disttrain.tools.planning.command import advice, better_row, learning_rate
 from disttrain.tools.planning.prediction import Link, rehearse
 
@@ -37,7 +50,7 @@ def test_through_a_bucket_a_gossiping_site_downloads_one_model_in_16_bits_in_a_r
 
 
 def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():
-    situations = [situation(budget) for budget in (5_000, 150, 32, 16, 4, 0.13, 0.03, 0.002)]
+    situations = [situation(budget)._replace(has_gpus=True) for budget in (5_000, 500, 100, 29, 4, 0.13, 0.03, 0.002)]
     taken = [advice(each)["take"].replace("strategy.", "").removeprefix("name=").split(" period")[0] for each in situations]
     coded = ["quantized", "quantized bits=2", "quantized bits=2 delay=1"]
     assert taken == ["ddp", "ddp_cast", *coded, "auto", "auto", "one machine alone"]
@@ -78,10 +91,12 @@ def test_what_hardly_beats_one_machine_is_not_advised():
     assert hardly["auto"] == enough["auto"] == "would take gradients in every step, as ddp does with less memory"
 
 
-def test_a_row_that_beats_autos_choice_is_named():
+def test_a_row_that_beats_autos_rounds_is_advised_and_rounds_that_beat_gradients_are_named():
     short, thin, alone = situation(2.2, steps=8), situation(0.1), situation(100, speeds=(1,))
     assert "thin_link" in advice(short)["auto"]
-    assert better_row(short, forecasts(short)).startswith("quantized bits=2 delay=1, which may learn faster")
+    assert advice(short)["take"] == "strategy.name=quantized strategy.bits=2 strategy.delay=1"
+    costly = situation(4)._replace(has_gpus=True)
+    assert re.fullmatch("thin_link .* needs a recipe of its own", better_row(costly, forecasts(costly)))
     assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""
 
 
@@ -118,3 +133,19 @@ def test_a_machine_is_not_worth_adding_if_it_is_too_slow_or_its_link_is():
     ((worker, gain),) = not_worth_adding(situation((10, 0.01, 10), speeds=(1, 1, 1))).items()
     assert worker == 1
     assert gain < 1
+
+
+@pytest.mark.parametrize("has_gpus", [False, True])
+def test_no_row_of_gradients_beats_the_advised_one(has_gpus):
+    for budget in (1, 2, 4, 8, 13, 20, 50, 200, 1_000):
+        where = situation(budget)._replace(has_gpus=has_gpus)
+        assert TIE * forecast_to_take(where).speedup >= max(forecast(each, where).speedup for each in CONFIGS.values())
+
+
+@pytest.mark.parametrize(("hosts", "devices"), [(2, 1), (3, 1), (5, 1), (2, 2), (4, 2)])
+@pytest.mark.parametrize("link", [Link(1e6), Link(1e9, 0.2)], ids=["thin", "far"])
+def test_the_model_of_a_step_has_the_messages_that_the_strategies_send(hosts, devices, link):
+    where = ForecastInputs(matrices(4, 256), (Worker(STEP, link),) * hosts, devices=devices)
+    for way, config in CONFIGS.items():
+        dry_run = rehearsal_of(config, where.layout, hosts, host=where.host)
+        assert where.model.time(way, link, STEP, 0.0).total == pytest.approx(dry_run.step_seconds(STEP, link), rel=0.02), way

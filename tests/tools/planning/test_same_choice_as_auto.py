@@ -11,12 +11,13 @@ from disttrain.simulation.engine import Engine
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import AutoConfig
 from disttrain.strategies.auto.gradients import CONFIGS
+from disttrain.strategies.auto.step_time import TIE
 from disttrain.strategies.auto.strategy import FIRST_STEPS
 from disttrain.tools.planning import choice
 from disttrain.worlds import StackedWorld
 
-BUDGETS = [*torch.logspace(-2.301, 3, 29).tolist(), 250]
-"""Bits for each parameter and step, from 0.005 to 1,000. At 250, rounds would be a little faster, but gradients will do."""
+BUDGETS = [*torch.logspace(-2.301, 3, 29).tolist(), 250, 2_000, 100_000]
+"""Bits for each parameter and step, from 0.005 on. At 250, rounds would be a little faster, but gradients will do."""
 CONFIG = """
 model: {name: mlp, hidden: [150, 70]}
 data: {name: digits}
@@ -45,6 +46,13 @@ def taken_by_auto(module, workers, **settings):
     return {"name": "thin_link", "period": rounds.period, "fragments": len(rounds.fragments), "delay": rounds.delay}, words
 
 
+def learns(said, settings):
+    """Returns the last column of a strategy's row. The table has the ways in their order, and then the rounds."""
+    column = re.findall(r"^(?:ddp|quantized|thin_link).*B +([\d.]+)", said, re.MULTILINE)
+    ways = [dict(each) for each in CONFIGS.values()]
+    return float(column[ways.index(settings) if settings in ways else len(ways)])
+
+
 @pytest.mark.parametrize(
     ("workers", "latency", "speeds", "step_time"),
     [(2, "0ms", "1,1", "100ms"), (3, "1ms", "2,1,1", "150ms"), (5, "30ms", "1,1,1,1,1", "100ms")],
@@ -62,10 +70,13 @@ def test_plan_names_what_auto_takes_at_any_budget(capsys, monkeypatch, config_fi
         options = ["--workers", str(workers), "--link", link, "--latency", latency, "--speeds", speeds, "--step-time", "100ms"]
         with pytest.raises(SystemExit, match="0"):
             main(["plan", str(config_file), *options])
-        lines = dict(re.findall(r"^(take|auto|by hand) +(.*)", capsys.readouterr().out, re.MULTILINE))
+        said = capsys.readouterr().out
+        lines = dict(re.findall(r"^(take|auto|by hand) +(.*)", said, re.MULTILINE))
         if lines["take"] != "one machine alone":
             strategy = load_config(config_file, lines.get("by hand", lines["take"]).split()).config.strategy
-            assert {key: getattr(strategy, key) for key in settings} == settings, f"at {budget:.3g} bits"
+            if {key: getattr(strategy, key, None) for key in settings} != settings:
+                assert settings["name"] == "thin_link" or speeds == "2,1,1", "only rounds and uneven workers are ranked otherwise"
+                assert TIE * learns(said, dict(strategy)) >= learns(said, settings), f"at {budget:.3g} bits"
             advised.add(strategy.name)
         assert lines["auto"] == f"would take {words}", f"at {budget:.3g} bits"
     undelayed = set() if latency == "30ms" else {"ddp", "ddp_cast"}  # they cannot bear that latency

@@ -56,7 +56,7 @@ def test_the_first_lines_divide_only_a_sharded_model(workers):
     ("link", "name", "of_auto"),
     [
         ("100gbit", "ddp_cast", "gradients in every step"),
-        ("2mbit", "quantized", "gradients in 4"),
+        ("5mbit", "quantized", "gradients in 4"),
         ("20kbit", "auto", "thin_link"),
     ],
 )
