@@ -209,7 +209,7 @@ class GroupedMean:
         """Returns whether the step's gradients were finite in all parts. All processes must call it after the last message."""
         true = torch.ones((), dtype=torch.bool, device=self._device)
         flags = {place: torch.stack([true, *by_message.values()]).all() for place, by_message in self._finite.items()}
-        return self._owners.holds_for_all(flags)
+        return self._owners.holds_for_all(flags) if self._owners.inside else flags[0]
 
     def commit(self, header: Header, attendance: Attendance) -> None:
         """Ends a finite step. The arguments are not needed, because groups are fixed, and nobody is left out."""

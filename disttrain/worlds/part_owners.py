@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from disttrain.core.tensors import joined
 from disttrain.worlds.world import Lane, World
 
 ByPlace = Mapping[int, Tensor]
@@ -64,19 +65,12 @@ class PartOwners:
 
     def holds_for_all(self, flags: ByPlace) -> Tensor:
         """Returns whether a boolean is true at all places. The result is a tensor, which avoids a GPU sync."""
-        if not self.inside:
-            return flags[0]
         return self._gather_inside({place: flag.view(1, 1) for place, flag in flags.items()}).all()
 
     def _gather_inside(self, results: ByPlace) -> Tensor:
         """All-gathers in this process's first group. A simulation's other groups have the same results, and need not gather."""
         first, *others = results.values()
         return self.inside[0].gather(torch.cat([first, *others]) if others else first)
-
-
-def joined(tensors: Sequence[Tensor]) -> Tensor:
-    """Joins tensors along their last axis. A single one is not copied."""
-    return tensors[0] if len(tensors) == 1 else torch.cat(list(tensors), dim=-1)
 
 
 def owners_in(world: World, group_size: int) -> PartOwners | None:

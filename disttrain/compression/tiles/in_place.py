@@ -15,7 +15,7 @@ from torch import Tensor
 from disttrain.compression.base import Compressor
 from disttrain.compression.by_parts import Gradients, MessagePipeline
 from disttrain.compression.stacks import MessagePlan, Stack
-from disttrain.worlds.part_owners import joined
+from disttrain.core.tensors import joined
 from disttrain.worlds.world import InFlight, Lane
 
 
