@@ -24,7 +24,7 @@ from disttrain.compression.vector_passes import fresh_empty
 from disttrain.core.parameters import Layout, Unit
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.host_world import HostWorld
-from disttrain.worlds.part_owners import joined
+from disttrain.core.tensors import joined
 
 
 class SentParts(ABC):

@@ -15,7 +15,8 @@ import torch
 from torch import Tensor
 
 from disttrain.worlds.messages import ONE_VECTOR, Codec
-from disttrain.worlds.part_owners import in_groups, joined, lanes_inside
+from disttrain.core.tensors import joined
+from disttrain.worlds.part_owners import in_groups, lanes_inside
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World
 
