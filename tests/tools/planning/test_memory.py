@@ -113,8 +113,9 @@ def test_the_total_is_near_the_peak_of_a_real_step():
     [([], "600"), (["--devices", "4"], "1.2"), (["--devices", "4", "training.sharding=fsdp"], "1.2")],
     ids=["lone GPUs", "hosts", "sharded hosts"],
 )
-def test_a_plan_for_gpus_counts_the_strategys_communicators_on_every_device(tmp_path, capsys, settings, size):
-    options = ["--step-time", "1s", "--memory", "24GB", "launch.emulated_step_time=null", "strategy.name=quantized", *settings]
+def test_a_plan_for_gpus_counts_the_strategys_communicators_on_every_device(tmp_path, capsys, monkeypatch, settings, size):
+    monkeypatch.setattr("tests.tools.planning.plans.EMULATED", ())
+    options = ["--step-time", "1s", "--memory", "24GB", "strategy.name=quantized", *settings]
     code, out, error = planned(capsys, write_config(tmp_path), *options)
     assert not code, error
     assert re.search(rf"nccl\W+{size}", out), out
