@@ -238,6 +238,7 @@ class Attachment(Stepping):
         Args:
             without_equal: leaves out weights, optimizer and shared state. The caller has them from another worker of the group.
         """
+        self.route.before_saving()
         self.reclaim()
         self.settle()
         state: dict[str, Any] = {}

@@ -195,6 +195,28 @@ def test_a_step_that_one_worker_skips_after_unfreezing_is_refused(workers):
         workers(2, skips_after_unfreezing, timeout=30)
 
 
+def skips_before_saving(world, skipping, clears):
+    model = in_ddp()
+    optimizer, exchange = delayed(model)
+    train(model, optimizer, range(6))
+    loss(model, 6).backward()
+    if world.rank not in skipping:
+        optimizer.step()
+    if clears:
+        optimizer.zero_grad()
+    exchange.state_dict()
+    dist.barrier()
+    train(model, optimizer, range(7, 9))
+    return flat(exchange.finish())
+
+
+@pytest.mark.parametrize("clears", [True, False])
+def test_a_step_before_a_checkpoint_may_be_skipped_only_by_all_workers(workers, clears):
+    assert all_equal(workers(2, skips_before_saving, (0, 1), clears))
+    with pytest.raises(WorkerFailed, match="worker 1 has gone on to save its state where worker 0 has called"):
+        workers(2, skips_before_saving, (1,), clears, timeout=30)
+
+
 def compiled_collective():
     def total(x):
         dist.all_reduce(x)

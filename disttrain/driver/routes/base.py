@@ -88,6 +88,9 @@ class GradientRoute:
     def before_the_end(self) -> None:
         """Runs after the loop's last step."""
 
+    def before_saving(self) -> None:
+        """Runs when the loop asks for the state, before anything waits for the exchanges in flight."""
+
     def settle(self) -> None:
         """Completes the strategy's state, before that is saved."""
 

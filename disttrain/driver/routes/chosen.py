@@ -95,5 +95,8 @@ class ChosenRoute(GradientRoute):
     def before_the_end(self) -> None:
         self._present.before_the_end()
 
+    def before_saving(self) -> None:
+        self._present.before_saving()
+
     def settle(self) -> None:
         self._present.settle()

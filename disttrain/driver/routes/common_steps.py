@@ -31,6 +31,7 @@ class LoopMove(IntEnum):
     DROPPED_GRADIENTS = 1
     COLLECTIVE = 2
     END = 3
+    SAVE = 4
 
 
 INSTEAD_OF_A_STEP = {
@@ -38,6 +39,7 @@ INSTEAD_OF_A_STEP = {
     LoopMove.DROPPED_GRADIENTS: "has dropped its gradients",
     LoopMove.COLLECTIVE: "has gone on to a collective of the loop",
     LoopMove.END: "has ended",
+    LoopMove.SAVE: "has gone on to save its state",
 }
 FIX = (
     "Under delay=1 the loop sees its worker's own gradient, and all workers must make the same steps: all-reduce what the loop "
@@ -86,6 +88,12 @@ class CommonSteps:
         self._send(LoopMove.STEP)
         self._compare(leave_unread=0 if waits_for_its_mean else 1)
         self._watch_collectives(waits_for_its_mean)
+
+    def before_saving(self) -> None:
+        """Compares the last step too. Saving waits for its mean, which never comes if another worker has left that step out."""
+        if self._first_gradient is not None:
+            self._send(LoopMove.SAVE)
+        self._compare(leave_unread=0)
 
     def before_the_end(self) -> None:
         self._send(LoopMove.END)

@@ -86,6 +86,10 @@ class DelayedRoute(GradientRoute):
         if self._common_steps is not None and self._loop.weights.is_whole:
             self._common_steps.before_the_end()
 
+    def before_saving(self) -> None:
+        if self._common_steps is not None:
+            self._common_steps.before_saving()
+
     def settle(self) -> None:
         self._trials.settle()
 
