@@ -33,6 +33,10 @@ OUT_OF_REACH = (
     "{0} starts the program where disttrain can neither end it nor undo what it writes: put `disttrain profile` after {0} and "
     "its options, directly before the command that trains"
 )
+WHERE_TO_LOOK = (
+    "Its own output says why. A trial keeps no new log file, so let it print to the terminal. If it has lost a connection, look "
+    "at the other hosts' output: one of them has failed first"
+)
 STEPS_NEEDED = "A trial needs 12 steps, and 64 for all of its turns"
 
 
@@ -73,8 +77,7 @@ def _profile(command: Sequence[str], words: Sequence[str], as_json: bool) -> int
         raise UserError(OUT_OF_REACH.format(launcher))
     first = _try(command, shards_inside_hosts=False)
     if first.has_failed:
-        logger.error(f"{first.cause} before the trial was over. Its own output says why. If it has lost a connection, look at "
-                     "the other hosts' output: one of them has failed first")  # fmt: skip
+        logger.error(f"{first.cause} before the trial was over. {WHERE_TO_LOOK}")
         return USERS_MISTAKE if first.code == USERS_MISTAKE else FAILED
     _refuse_too_few_turns(first)
     assert first.results is not None

@@ -124,4 +124,6 @@ def _advice_for_the_network(findings: Findings) -> str:
         return "Let the program train for 64 steps, so that all exchanges are timed:"
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
         return "No strategy replaces what FSDP sends inside a mesh. If memory allows, take DDP, and look again:"
-    return "Coding fewer bits takes about the time that it saves here. Accumulate gradients over more passes, and look again:"
+    switch = "set_requires_all_reduce(False)" if findings.setting["is_sharded"] else "no_sync()"
+    return (f"Fewer bits gain too little here, because coding them takes time too. Accumulate gradients over more passes, with "
+            f"{switch} in all but the last, and look again:")  # fmt: skip

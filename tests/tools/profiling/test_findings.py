@@ -178,3 +178,10 @@ def test_a_second_start_adds_its_rows_and_missing_ones_are_told():
     assert "not timed, because the program has ended" in block
     assert "No loss was measured" in block
     assert json.loads(json.dumps(asdict(findings)))["exchanges"]["own"]["peak_bytes"] == 10**9 + 1
+
+
+@pytest.mark.parametrize(("is_sharded", "cure"), [(False, "no_sync()"), (True, "set_requires_all_reduce(False)")])
+def test_the_advice_to_accumulate_says_how_to_send_only_once(is_sharded, cure):
+    times = results(exchanges={"own": 1.0, "4 bits": 2.0})
+    times["setting"]["is_sharded"] = is_sharded
+    assert cure in words_of(findings_of(times, None, ""))

@@ -17,7 +17,7 @@ from disttrain.tools.profiling.guard import files, keeping
 from disttrain.tools.profiling.guard.changes import FileChange
 from disttrain.tools.profiling.guard.files import GuardedFiles
 from disttrain.tools.profiling.guard.keeping import LARGEST_COPY, CannotKeep
-from disttrain.tools.profiling.guard.places import JOURNAL, journal_folders
+from disttrain.tools.profiling.guard.places import CACHE_VARIABLES, JOURNAL, cache_folders, journal_folders
 from disttrain.tools.profiling.guard.restoring import SECONDS_AFTER_THE_LAST_HEARTBEAT
 from tests.launch.launchers import Launched, finished
 from tests.tools.profiling.folders import PROFILE, state_of
@@ -174,6 +174,36 @@ def test_downloads_stay_for_the_real_run(tmp_path):
     errors = profiled(f"mkdir -p {model}; echo weights > {model}/blob; touch home/other", HF_HOME=str(tmp_path / "home"))
     assert "warning" not in errors
     assert sorted(state_of("home")) == ["hub", "hub/models--gpt2", "hub/models--gpt2/blob"]
+
+
+@pytest.mark.parametrize("variable", CACHE_VARIABLES)
+def test_a_cache_that_shares_its_folder_with_checkpoints_is_guarded(before, tmp_path, variable):
+    profiled(HARM, **{variable: str(tmp_path / "out")})
+    assert state_of("out") == before
+
+
+@pytest.mark.parametrize(
+    ("variable", "name", "is_a_cache"),
+    [
+        ("HF_HUB_CACHE", "hf_cache", True),
+        ("HF_HUB_CACHE", "huggingface/hub/", True),
+        ("HF_DATASETS_CACHE", "datasets", True),
+        ("TRITON_CACHE_DIR", ".triton-3", True),
+        ("TORCHINDUCTOR_CACHE_DIR", "inductor", True),
+        ("HF_HUB_CACHE", "rlhf", False),
+        ("HF_HUB_CACHE", "github", False),
+        ("TRITON_CACHE_DIR", "triton/alice", False),
+    ],
+)
+def test_a_variables_folder_is_left_alone_only_if_it_is_named_after_its_tool(tmp_path, monkeypatch, variable, name, is_a_cache):
+    monkeypatch.setenv(variable, f"{tmp_path}/{name}")
+    assert (str(tmp_path / name) in cache_folders()) == is_a_cache
+
+
+def test_a_failed_command_is_told_that_its_log_is_gone():
+    errors = profiled("echo why > train.log; exit 3")
+    assert not Path("train.log").exists()
+    assert "let it print to the terminal" in errors
 
 
 def test_what_others_write_meanwhile_stays():

@@ -11,6 +11,9 @@ JOURNAL = ".disttrain-profile-"
 NOT_STORED = re.compile(r"/(proc|sys|dev(?!/shm/))/|/dev/shm/(torch_\d|nccl-|sem\.|psm_|cuda\.shm|__KMP)[^/]*$")
 """Devices, the system's state, and the shared memory through which data loaders pass every batch."""
 COMPILED = re.compile(r"/(__pycache__|torchinductor_[^/]*)(/|$)")
+CACHE_VARIABLES = ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR")
+CACHE_WORDS = {"hf", "huggingface", "hub", "datasets", "triton", "inductor", "torchinductor"}
+"""Such a variable's folder needs one of these in its name. Any other, such as /scratch/alice, may also hold checkpoints."""
 
 
 def is_inside(path: str, folder: str) -> bool:
@@ -30,11 +33,14 @@ def cache_folders() -> list[str]:
     hugging_face = variables.get("HF_HOME", f"{caches}/huggingface")
     folders = [f"{hugging_face}/{each}" for each in ("hub", "datasets", "modules", "xet")]
     folders += [f"{variables.get('TORCH_HOME', f'{caches}/torch')}/hub", f"{caches}/disttrain", f"{home}/.triton", f"{home}/.nv"]
-    named = ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR")
-    folders += [variables[each] for each in named if variables.get(each)]
+    folders += [variables[each] for each in CACHE_VARIABLES if _is_named_as_a_cache(variables.get(each, ""))]
     working_folder = os.getcwd()
     resolved = [os.path.realpath(os.path.expanduser(each)) for each in folders]
     return [each for each in resolved if not is_inside(working_folder, each)]  # that one holds more than a cache
+
+
+def _is_named_as_a_cache(folder: str) -> bool:
+    return not CACHE_WORDS.isdisjoint(re.findall("[a-z]+", Path(folder).name.lower()))
 
 
 def journal_folders(folder: str) -> Iterator[str]:
