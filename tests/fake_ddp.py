@@ -10,7 +10,7 @@ from torch.autograd import Variable
 from torch.distributed.algorithms.join import Joinable
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.driver import attachment
+from disttrain.driver import routing
 
 
 class OneBucket(DistributedDataParallel):
@@ -53,10 +53,10 @@ class OneBucket(DistributedDataParallel):
 @contextmanager
 def ddp_on_fake_gpus():
     """A model on the CPU still gets torch's DDP."""
-    in_torchs = attachment.in_ddp
+    in_torchs = routing.in_ddp
 
     def in_ddp(module, strategy, world):
         return OneBucket(module, world.group) if strategy.x.is_cuda else in_torchs(module, strategy, world)
 
-    with patch.object(attachment, "in_ddp", in_ddp):
+    with patch.object(routing, "in_ddp", in_ddp):
         yield

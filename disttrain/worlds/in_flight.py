@@ -125,7 +125,8 @@ class InFlight:
             traffic.end_wait(wait)
             try:
                 result, ready = done.result()
-                check_lent(name_of(job), lent)
+                if lent:  # only a lane that debugs keeps copies
+                    check_lent(name_of(job), lent)
             except BaseException as error:  # what is raised here would only be logged, and DDP would wait for ever
                 ours.set_exception(error)
             else:

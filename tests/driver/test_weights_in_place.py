@@ -212,7 +212,8 @@ def files_of_a_step():
     def loss(model, step):
         return model(torch.randn(8, 128)).square().mean()
 
-    model = DistributedDataParallel(nn.Sequential(nn.Linear(128, 256), nn.GELU(), nn.Linear(256, 128)))
+    alike = [nn.Linear(256, 256) for _ in range(2)]  # real models repeat their shapes
+    model = DistributedDataParallel(nn.Sequential(nn.Linear(128, 256), nn.GELU(), *alike, nn.Linear(256, 128)))
     optimizer = adamw(model.parameters())
     threading.setprofile(note)
     exchange = disttrain.attach(model, optimizer, "quantized")

@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.compression import EF14, EF21, EF21SGDM, BlockTopK, EControl, Identity, NoFeedback, ScaledSign, TopK
-from disttrain.driver import gradient_jobs
 from disttrain.driver.attachment import attach
+from disttrain.driver.routes import gradient_jobs
 from disttrain.strategies import DDPConfig
 from disttrain.worlds import TorchWorld
 from tests.compression.drive import compressed
