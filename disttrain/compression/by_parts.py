@@ -150,3 +150,14 @@ class ByParts(MessagePipeline):
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
         for stack, parts in zip(message, self._owners.gather(results), strict=True):
             stack.write(gradients, self._stacking.parts(stack).join(parts))
+
+
+class OnCopies(ByParts):
+    """For a process that sends all that it has. The job copies the gradients itself, so ``across`` may overwrite them."""
+
+    def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
+        def average_copies() -> Sequence[Tensor]:
+            units = [self._parts[stack.name] for stack in message]
+            return self._across(0, units, [stack.copy_of(gradients) for stack in message], is_complete)
+
+        return {0: self._owners.across[0].start_beside(average_copies)}

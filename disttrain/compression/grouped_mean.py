@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import is_built_in
-from disttrain.compression.by_parts import ByParts, MessagePipeline
+from disttrain.compression.by_parts import ByParts, MessagePipeline, OnCopies
 from disttrain.compression.compact_error import CODE, CompactEF14
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.feedback_states import States, is_expendable
@@ -167,7 +167,8 @@ class GroupedMean:
         self._first = next(iter(self.means.values()))  # answers what is equal at all places
         # For each place and message, whether its latest exchange was finite. A message goes by the name of its first stack.
         self._finite: dict[int, dict[str, Tensor]] = {place: {} for place in self.means}
-        self._by_parts = ByParts(owners, self.stacking, self._across)
+        self._has_copies = packing is Packing.TILES and owners.num_parts == 1
+        self._by_parts = (OnCopies if self._has_copies else ByParts)(owners, self.stacking, self._across)
         self._in_place: MeanInPlace | None = None
         if packing is Packing.TILES:
             self._prepare_kernels(x)
@@ -195,7 +196,9 @@ class GroupedMean:
         widened = [part.to(mean.dtype) for part in own]
         vectors = widened if scale is None else [part / scale for part in widened]
         if is_compressed:
-            means, finite, _ = mean.exchange_update(lane, units, vectors, may_be_unused=may_be_unused, is_final=is_complete)
+            means, finite, _ = mean.exchange_update(
+                lane, units, vectors, may_be_unused=may_be_unused, overwrites=self._has_copies, is_final=is_complete
+            )
         else:
             means, finite, _ = mean.exchange_plainly(lane, units, vectors)
         self._finite[place][units[0].name] = finite

@@ -21,6 +21,7 @@ from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.compression.stacks import Segment, Stack, sizes_in_a_range
 from disttrain.compression.tiles.shapes import Indices, Matrix, TileShape
+from disttrain.compression.vector_passes import fresh_empty
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import Parts
 
@@ -58,9 +59,12 @@ class TileStack(Stack):
             joined = self.joined(views)
             chunks = joined.view(len(joined), -1, self.tile.width)
             return chunks.index_select(1, self._order(joined.device)).flatten(1)
-        tiles = views[0].new_empty(1, self.numel)
+        tiles = fresh_empty(views[0][:, :1].expand(1, self.numel))
         backend.copy_rows(self._rows(views), tiles, to_tiles=True)
         return tiles
+
+    def copy_of(self, vectors: Gradients) -> Tensor:
+        return self.read(vectors)  # tiles are never a view
 
     def write(self, vectors: Gradients, stack: Tensor) -> None:
         views = self._views(vectors)

@@ -6,11 +6,14 @@ The counts are those of ``row_column`` in plain torch, and stand for all compres
 
 from collections import Counter
 from functools import lru_cache
+from itertools import accumulate
 from math import ceil
 from typing import NamedTuple
 
 from disttrain.compression import CompactEF14
 from disttrain.compression.compressed_mean import CompressedMeanConfig
+from disttrain.compression.grouped_mean import Packing, packing_for
+from disttrain.compression.tiles.plan import message_entries, message_sizes
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies import delayed
 from disttrain.strategies.auto import gpu_costs
@@ -19,19 +22,19 @@ from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import DDPConfig, InGroupsConfig
 from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 
-ENCODING_BYTES, DECODING_BYTES, STATE_BYTES = 100, 12, 31
+ENCODING_BYTES, DECODING_BYTES, STATE_BYTES = 85, 12, 34
 """What kernels read and write for each coded entry: to encode it, to decode one payload, and for each state of error feedback."""
 PLAIN_BYTES, JOINING_BYTES, TRIAL_BYTES = 23, 16, 160
 """The same for an entry that is sent without a code, that a group cuts into parts and joins again, and for a trial step."""
-CODING_LAUNCHES, SERVER_LAUNCHES, PLAIN_LAUNCHES = 80, 65, 12
+CODING_LAUNCHES, SERVER_LAUNCHES, PLAIN_LAUNCHES = 72, 54, 12
 """The launches in each call of the coder, the further ones with two phases, and those of a message without a code."""
-COMPACT_LAUNCHES = 90
+COMPACT_LAUNCHES = 85
 """The further launches for an error in four bits."""
 TRIAL_LAUNCHES = 24
 """The launches of a trial step, for each tensor."""
 HOST_SECONDS = 2 * gpu_costs.OPERATION_SECONDS + gpu_costs.LAUNCH_SECONDS
 """The host's time for a launch. A view comes with about every one."""
-CPU_BYTES_PER_SECOND = 40e9
+CPU_BYTES_PER_SECOND = 47e9
 """Turns the counted bytes into the time of a CPU's fused kernels: about 3 ns for an entry in four bits."""
 CALL_ENTRIES = 2**25
 """The most entries in one call of the coder."""
@@ -113,8 +116,10 @@ def _kernels(config: StrategyConfig, numel: int, messages: Messages, senders: Se
     decoded = 2 if messages.has_two_phases else senders.number
     for_an_entry = ENCODING_BYTES + DECODING_BYTES * decoded + STATE_BYTES * states
     for_a_call = CODING_LAUNCHES + (SERVER_LAUNCHES if messages.has_two_phases else 0)
+    if sends_tiles(config):  # they are permuted on the way out and back, and their parameters are joined without a group too
+        joining = 2 * JOINING_BYTES * own * senders.group_size
     if isinstance(config.feedback, CompactEF14):  # each error is decoded and coded again, and so is the own payload
-        for_an_entry += ENCODING_BYTES
+        for_an_entry += ENCODING_BYTES + 4 * DECODING_BYTES
         for_a_call += COMPACT_LAUNCHES * (2 if messages.has_two_phases else 1)
     return Kernels(for_a_call * messages.calls, for_an_entry * own + joining)
 
@@ -122,6 +127,10 @@ def _kernels(config: StrategyConfig, numel: int, messages: Messages, senders: Se
 @lru_cache(maxsize=32)
 def messages_of(config: StrategyConfig, layout: Layout, senders: Senders) -> Messages:
     """Estimates how a strategy divides the model into messages."""
+    reducer = getattr(config, "reducer", None)
+    has_two_phases = reducer == "two_phase" or (reducer == "auto" and senders.number > 2)
+    if sends_tiles(config):
+        return _messages_of_tiles(layout, senders, has_two_phases)
     is_by_parts = isinstance(config, InGroupsConfig) and (senders.is_sharded or senders.parts > 1)
     if is_by_parts:
         together = buckets(layout.units, max(PART_ENTRIES * senders.parts, layout.numel // MESSAGES_BY_PARTS))
@@ -132,9 +141,22 @@ def messages_of(config: StrategyConfig, layout: Layout, senders: Senders) -> Mes
     else:
         together = buckets(layout.units, layout.numel // MESSAGES_ALONE if isinstance(config, InGroupsConfig) else 0)
     calls = sum(_calls(units, senders.parts, joins_rows=is_by_parts) for units in together)
-    reducer = getattr(config, "reducer", None)
-    has_two_phases = reducer == "two_phase" or (reducer == "auto" and senders.number > 2)
     return Messages(portions_of(together, layout), calls, has_two_phases)
+
+
+def sends_tiles(config: StrategyConfig) -> bool:
+    return isinstance(config, CompressedMeanConfig) and config.is_for_gradients and packing_for(config) is Packing.TILES
+
+
+def _messages_of_tiles(layout: Layout, senders: Senders, has_two_phases: bool) -> Messages:
+    """A message is ready with the bucket that has its last entry."""
+    own = max(1, layout.numel * senders.group_size // senders.parts)
+    most = message_entries(own, senders.group_size, senders.number if has_two_phases else 1, senders.is_sharded)
+    sizes = message_sizes(own, most)
+    shares = [size / sum(sizes) for size in sizes]
+    moments = [bucket.ready for bucket in portions_of(buckets(layout.units), layout)]
+    ready = [next((moment for moment in moments if moment >= end), moments[-1]) for end in accumulate(shares)]
+    return Messages(tuple(map(Portion, ready, shares)), len(sizes), has_two_phases)
 
 
 def _calls(message: list[Unit], parts: int, joins_rows: bool) -> int:

@@ -4,17 +4,18 @@ from disttrain.compression import PowerSGD, RowColumn
 from disttrain.compression.compact_error import COMPACT_KINDS, error_bytes
 from disttrain.compression.grouped_mean import group_wire_bytes
 from disttrain.compression.stacks import LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS
+from disttrain.compression.tiles.plan import message_entries
 from disttrain.compression.vector_passes import OTHER_PIECES
 from disttrain.core.parameters import Layout
 from disttrain.driver.routes.gradient_jobs import least_entries
-from disttrain.strategies.auto.compressing import Senders
+from disttrain.strategies.auto.compressing import Senders, sends_tiles
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.compressed import CompressedConfig
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.planning.host import Host
 from disttrain.worlds.process_groups import MOST_COMMUNICATORS
 
-CODING_BYTES, JOINING_BYTES = 40, 8
+CODING_BYTES, JOINING_BYTES = 40, 12
 """The reserved memory for each entry of a process's part of a message, and of a whole message that a group cuts and joins."""
 PIECE_BYTES = 12
 """The temporaries of coding alone, for each entry of a piece."""
@@ -57,7 +58,7 @@ def senders_of(config: StrategyConfig, num_hosts: int, host: Host) -> Senders:
 
 def times_as_many_bytes(config: StrategyConfig, layout: Layout, small: Layout, num_hosts: int, host: Host) -> float:
     """Returns what a strategy sends for the model, divided by what it sends in a dry run on the ``small`` stand-in."""
-    if isinstance(config, CompressedConfig) and sends_by_parts(config, host):
+    if isinstance(config, CompressedConfig) and (sends_by_parts(config, host) or sends_tiles(config)):
         senders = max(2, _senders(config, num_hosts, host))
         sent = group_wire_bytes(config, layout, num_parts_of(config, host), senders)
         return sent / group_wire_bytes(config, small, group_size_of(config, host), senders)
@@ -78,11 +79,11 @@ def temporary_bytes(numel: int, num_parts: int, is_sharded: bool) -> int:
 
 def bucket_bytes(config: CompressedConfig, layout: Layout) -> int:
     """Returns the memory that a worker in no group needs to exchange its largest bucket: payloads, new states, and coding."""
+    if sends_tiles(config):  # it has messages of its own
+        return CODING_BYTES * min(layout.numel, message_entries(layout.numel, num_parts=1, num_servers=1, is_sharded=False))
     entries = min(layout.numel, least_entries(layout) + max(unit.numel for unit in layout.units))
     is_low_rank = isinstance(config.compressor, PowerSGD)  # its factors are small, and their product is not
     payloads = 4 * (entries if is_low_rank else config.compressor.payload_bytes(entries))
     kinds = set(config.feedback.local + config.feedback.shared)
-    if config.compressor.fuses_feedback:  # these are computed in the gradient's own memory
-        kinds -= {"error", "mean_estimate"}
     new_states = sum(error_bytes((entries,)) if kind in COMPACT_KINDS else 4 * entries for kind in kinds)
     return payloads + new_states + PIECE_BYTES * min(entries, OTHER_PIECES)
