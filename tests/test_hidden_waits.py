@@ -25,6 +25,7 @@ ALLOWED = {
     "compression/vector_passes.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
+    "compression/row_column/start_check.py tolist": 1,  # when a run starts
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
     "tasks/objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
     "optim/owned_state.py cpu": 1,  # with optimizer.sharding, for a Trainer's checkpoint or after a drift
@@ -33,6 +34,7 @@ ALLOWED = {
     "strategies/auto/chooser.py tolist": 4,  # of tensors on the host, but for a hash of the weights once in 8 steps of gradients
     "strategies/auto/estimates.py tolist": 4,  # of tensors on the host
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
+    "strategies/auto/experience.py tolist": 2,  # of tensors on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
     "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
     "strategies/thin_link/overshoot.py tolist": 1,  # of a sample, when a mean lands

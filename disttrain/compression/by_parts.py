@@ -13,6 +13,7 @@ and a GPU codes one message while another is on the link.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from torch import Tensor
@@ -117,7 +118,10 @@ class MessagePipeline(ABC):
             return
         message, gradients, flights = self._in_flight
         self._in_flight = None
-        self._write(message, gradients, {place: flight.take() for place, flight in flights.items()})
+        with ExitStack() as reading:
+            self._write(
+                message, gradients, {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()}
+            )
 
     @abstractmethod
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
@@ -146,3 +150,14 @@ class ByParts(MessagePipeline):
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
         for stack, parts in zip(message, self._owners.gather(results), strict=True):
             stack.write(gradients, self._stacking.parts(stack).join(parts))
+
+
+class OnCopies(ByParts):
+    """For a process that sends all that it has. The job copies the gradients itself, so ``across`` may overwrite them."""
+
+    def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
+        def average_copies() -> Sequence[Tensor]:
+            units = [self._parts[stack.name] for stack in message]
+            return self._across(0, units, [stack.copy_of(gradients) for stack in message], is_complete)
+
+        return {0: self._owners.across[0].start_beside(average_copies)}

@@ -88,6 +88,9 @@ class Stack:
         """Returns the flattened stack ``[L, numel]`` of the parameters' ``vectors``. It may be a view of one of them."""
         return self.joined([segment.of(vectors) for segment in self.segments])
 
+    def copy_of(self, vectors: Mapping[str, Tensor]) -> Tensor:
+        return self.read(vectors).clone()
+
     def write(self, vectors: Mapping[str, Tensor], stack: Tensor) -> None:
         """The reverse of :meth:`read`. A ``stack`` of one row is written to all."""
         views = [segment.of(vectors) for segment in self.segments]

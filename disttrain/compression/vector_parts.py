@@ -22,9 +22,8 @@ from torch import Tensor
 from disttrain.compression.stacks import FLAT, Segment, Stack, Stacking
 from disttrain.compression.vector_passes import fresh_empty
 from disttrain.core.parameters import Layout, Unit
-from disttrain.core.tensors import copy_each_
+from disttrain.core.tensors import copy_each_, joined
 from disttrain.worlds.host_world import HostWorld
-from disttrain.worlds.part_owners import joined
 
 
 class SentParts(ABC):

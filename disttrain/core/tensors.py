@@ -40,6 +40,11 @@ def values_differ(one: Tensor, other: Tensor) -> Tensor:
     return ((one != other) & ~(one.isnan() & other.isnan())).any()
 
 
+def joined(tensors: Sequence[Tensor]) -> Tensor:
+    """Joins tensors along their last axis. A single one is not copied."""
+    return tensors[0] if len(tensors) == 1 else torch.cat(list(tensors), dim=-1)
+
+
 def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copies with one call for each pair of dtypes. On CUDA, torch 2.9 writes all targets of a call as the first one's dtype."""
     pairs: dict[tuple[torch.dtype, torch.dtype], list[tuple[Tensor, Tensor]]] = {}

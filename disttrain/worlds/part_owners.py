@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from disttrain.core.tensors import joined
 from disttrain.worlds.world import Lane, World
 
 ByPlace = Mapping[int, Tensor]
@@ -64,19 +65,12 @@ class PartOwners:
 
     def holds_for_all(self, flags: ByPlace) -> Tensor:
         """Returns whether a boolean is true at all places. The result is a tensor, which avoids a GPU sync."""
-        if not self.inside:
-            return flags[0]
         return self._gather_inside({place: flag.view(1, 1) for place, flag in flags.items()}).all()
 
     def _gather_inside(self, results: ByPlace) -> Tensor:
         """All-gathers in this process's first group. A simulation's other groups have the same results, and need not gather."""
         first, *others = results.values()
         return self.inside[0].gather(torch.cat([first, *others]) if others else first)
-
-
-def joined(tensors: Sequence[Tensor]) -> Tensor:
-    """Joins tensors along their last axis. A single one is not copied."""
-    return tensors[0] if len(tensors) == 1 else torch.cat(list(tensors), dim=-1)
 
 
 def owners_in(world: World, group_size: int) -> PartOwners | None:
@@ -102,12 +96,14 @@ def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> P
     """Creates the lanes of groups of consecutive workers. ``in_step``: whether groups exchange in every step, or in rounds."""
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)
-    name = "steps" if in_step else "rounds"
-    across = []
-    for place in range(group_size):
-        ranks = range(place, world.size, group_size)
-        across.append(world.lane(f"{name} across place {place}", ranks, in_step))
+    across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)
     return PartOwners(inside, across, num_parts)
+
+
+def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
+    """Creates a lane for each place in the groups of consecutive workers."""
+    places = range(group_size)
+    return [world.lane(f"{name} across place {place}", range(place, world.size, group_size), in_step) for place in places]
 
 
 def lanes_inside(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:

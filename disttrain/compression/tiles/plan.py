@@ -78,7 +78,7 @@ def _columns_of(shape: tuple[int, ...]) -> int:
     return columns if columns > 1 else ROW_OF_A_VECTOR
 
 
-def _sizes(entries: int, most: int) -> list[int]:
+def message_sizes(entries: int, most: int) -> list[int]:
     """Returns the entries of each message. Their sum may be slightly more than ``entries``."""
     num_later = max(0, ceil_div(entries - most // FIRST_DIVISOR, most))
     first = ceil_div(entries, 1 + FIRST_DIVISOR * num_later)
@@ -87,7 +87,7 @@ def _sizes(entries: int, most: int) -> list[int]:
 
 def _divided(units: Sequence[Unit], columns: Mapping[str, int], most: int) -> Iterator[list[Segment]]:
     """Yields each message's segments. It begins with the last parameter, as backward does, and cuts matrices between bands."""
-    sizes = iter(_sizes(sum(unit.numel for unit in units), most))
+    sizes = iter(message_sizes(sum(unit.numel for unit in units), most))
     message: list[Segment] = []
     room = next(sizes)
     for unit in reversed(units):

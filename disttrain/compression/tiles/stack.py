@@ -15,12 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.compression.base import Compressor
 from disttrain.compression.row_column import kernels, on_gpu
-from disttrain.compression.row_column.compressor import RowColumn
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.compression.stacks import Segment, Stack, sizes_in_a_range
 from disttrain.compression.tiles.shapes import Indices, Matrix, TileShape
+from disttrain.compression.vector_passes import fresh_empty
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import Parts
 
@@ -58,9 +59,12 @@ class TileStack(Stack):
             joined = self.joined(views)
             chunks = joined.view(len(joined), -1, self.tile.width)
             return chunks.index_select(1, self._order(joined.device)).flatten(1)
-        tiles = views[0].new_empty(1, self.numel)
+        tiles = fresh_empty(views[0][:, :1].expand(1, self.numel))
         backend.copy_rows(self._rows(views), tiles, to_tiles=True)
         return tiles
+
+    def copy_of(self, vectors: Gradients) -> Tensor:
+        return self.read(vectors)  # tiles are never a view
 
     def write(self, vectors: Gradients, stack: Tensor) -> None:
         views = self._views(vectors)
@@ -74,23 +78,26 @@ class TileStack(Stack):
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
-    def encode(self, vectors: Gradients, coder: RowColumn, count: int) -> Tensor:  # type: ignore[override]
+    def encode(self, vectors: Gradients, coder: Compressor, count: int) -> Tensor:
         views = self._views(vectors)
-        geometry = coder.geometry(self.numel // count)
+        geometry = self._geometry_of_a_slice(count)
         backend = _kernels_for(views, geometry)
         if backend is None:
             return super().encode(vectors, coder, count)
         payloads: Tensor = backend.encode_rows(self._rows(views), geometry)
         return payloads[None]
 
-    def write_mean(self, vectors: Gradients, coder: RowColumn, payloads: Tensor) -> None:  # type: ignore[override]
+    def write_mean(self, vectors: Gradients, coder: Compressor, payloads: Tensor) -> None:
         views = self._views(vectors)
-        geometry = coder.geometry(self.numel // len(payloads))
+        geometry = self._geometry_of_a_slice(len(payloads))
         backend = _kernels_for(views, geometry)
         if backend is None:
             super().write_mean(vectors, coder, payloads)
         else:
             backend.decode_rows_(self._rows(views), payloads, geometry)
+
+    def _geometry_of_a_slice(self, count: int) -> Geometry:
+        return self.geometry._replace(bands=self.geometry.bands // count)
 
     # --- the rows' places --------------------------------------------------------------------------------------------
 

@@ -23,10 +23,10 @@ from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.recording.display import Display
 from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.announcements import SPEEDUP_ADVICE, budget_text, decision_text
-from disttrain.strategies.auto.decision import MOST_WAITING_PERCENT
 from disttrain.strategies.auto.gradients import CONFIGS, SAME_RECIPE, Gradients
 from disttrain.strategies.auto.measuring import SECOND
 from disttrain.strategies.auto.speedup import NEARLY, RateFactors
+from disttrain.strategies.auto.timeline import Link
 from disttrain.strategies.every_step import GradientConfig
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.strategies.thin_link.config import ThinLinkConfig
@@ -51,7 +51,6 @@ from disttrain.tools.planning.choice import (
 from disttrain.tools.planning.host import ONE_PROCESS
 from disttrain.tools.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, outline_of
 from disttrain.tools.planning.messages import group_size_of
-from disttrain.tools.planning.prediction import Link
 from disttrain.tools.planning.sharding import (
     OVER_ALL_HOSTS,
     PLAIN_FSDP,
@@ -144,7 +143,10 @@ def plan(
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
     among, own = compared(config, situation, subject.frozen_bytes)
-    rows = [row(each, subject.memory.total, each in own) for each in among + own]
+    rows = [
+        row(each, subject.memory.with_communicators(situation.communicators_of(each.strategy)).total, each in own)
+        for each in among + own
+    ]
     if config.is_sharded:
         totals = (memory_of_a_device(subject.memory, loaded, situation, each).total for each in among + own)
         rows = [(*cells[:-2], readable_bytes(total), cells[-1]) for cells, total in zip(rows, totals, strict=True)]
@@ -197,6 +199,7 @@ def _show_memory(
     else:
         is_as_configured = taken.strategy == loaded.config.strategy and num_workers > 1
         needs = memory.with_strategy(taken.title + ", as in the config" * is_as_configured, taken.memory_bytes)
+        needs = needs.with_communicators(situation.communicators_of(taken.strategy))
         needs.show(display, capacity, num_workers * situation.devices, kind="device" if situation.devices > 1 else "worker")
     if capacity is not None and needs.with_reserve > capacity:
         if not situation.is_sharded:
@@ -287,10 +290,8 @@ def better_row(situation: ForecastInputs, rows: Sequence[Forecast]) -> str:
     best = max(rows, key=lambda each: each.speedup)
     if best.strategy is None or best.speedup < NEARLY * max(1.0, forecast_to_take(situation).speedup):
         return ""
-    if not situation.host.is_one_worker:
-        return f"{best}, which may learn faster in this run" + ", but needs a recipe of its own" * (not best.name)
-    rule = f"auto takes the most exact gradients for which workers would wait at most {MOST_WAITING_PERCENT} % of a step"
-    return f"{best}, which may learn faster in this run. But {rule}, and otherwise makes rounds"
+    recipe = "" if isinstance(best.strategy, GradientConfig) else ", but needs a recipe of its own"
+    return f"{best}, which may learn faster in this run{recipe}"
 
 
 # --- options -----------------------------------------------------------------------------------------------------------------

@@ -5,12 +5,14 @@ from typing import NamedTuple
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from disttrain.config import RunConfig
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.modules import train_only
 from disttrain.driver.sharded.building import blocks_of
+from disttrain.optim.cosmos import COSMOS, STACK_BYTES_PER_ENTRY, COSMOSConfig
 from disttrain.recording.display import Display
 from disttrain.simulation.memory import activation_bytes, state_bytes
 from disttrain.tasks.data.base import PairTask, Task, TokenTask
@@ -19,6 +21,7 @@ from disttrain.tools.planning import activations
 from disttrain.tools.planning.messages import temporary_bytes
 from disttrain.tools.planning.trial import Trial
 from disttrain.training.builtin_loop.footprint import divided, gathered_bytes, kept_bytes
+from disttrain.worlds.process_groups import COMMUNICATOR_BYTES
 
 RESERVE_SHARE, RESERVE_BYTES = 0.1, 1_000_000_000
 """The reserve for fragmentation, and for the libraries themselves, such as CUDA's context."""
@@ -51,6 +54,8 @@ class MemoryEstimate(NamedTuple):
     """The bytes of autocast's copies in each process, if the model were sharded."""
     by_parts: int = 0
     """The entries of the gradients, if the processes of a sharded model would each send their own part."""
+    sharded_stack: MemoryItem | None = None
+    """The optimizer's temporaries in each process, if the model were sharded."""
 
     @property
     def total(self) -> int:
@@ -67,8 +72,12 @@ class MemoryEstimate(NamedTuple):
             for name, (size, origin) in self.parts.items()
             if name != "activations"
         }
+        if "nccl" in parts:  # every device has all of that
+            parts["nccl"] = self.parts["nccl"]
         if self.by_parts:
             parts["message"] = MemoryItem(temporary_bytes(self.by_parts, devices, is_sharded=True), "estimated: its temporaries")
+        if self.sharded_stack is not None:
+            parts["stack"] = self.sharded_stack
         parts["gathered"] = MemoryItem(self.gathered, "counted: two blocks and all outside the blocks, with gradients")
         (size, origin), rows = self.parts["activations"], divided(self.rows, devices)
         if self.sharded_copies:
@@ -91,9 +100,18 @@ class MemoryEstimate(NamedTuple):
         return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
 
     def with_strategy(self, name: str, size: int) -> "MemoryEstimate":
+        return self._with_part("strategy", MemoryItem(size, f"estimated for {name}"))
+
+    def with_communicators(self, number: int) -> "MemoryEstimate":
+        if not number:
+            return self
+        origin = f"assumed: {readable_bytes(COMMUNICATOR_BYTES)} for each communicator of the strategy"
+        return self._with_part("nccl", MemoryItem(number * COMMUNICATOR_BYTES, origin))
+
+    def _with_part(self, name: str, item: MemoryItem) -> "MemoryEstimate":
         parts = dict(self.parts)
         last = {"activations": parts.pop("activations")}
-        return self._replace(parts=parts | {"strategy": MemoryItem(size, f"estimated for {name}")} | last)
+        return self._replace(parts=parts | {name: item} | last)
 
     def verdict(self, capacity: int) -> str:
         """Says whether all fits into ``capacity`` bytes, with a reserve."""
@@ -141,10 +159,12 @@ def estimate_from_trial(trial: Trial, device: torch.device) -> MemoryEstimate:
     config, module = trial.config, trial.attached.module
     is_alike = device.type == trial.batch[0].device.type or not isinstance(config.model, HuggingFaceConfig)
     optimizer = MemoryItem(state_bytes(trial.attached.optimizer), "measured")
-    if not is_alike:
-        return _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
-    kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
-    return _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
+    if is_alike:
+        kept = activation_bytes(module, trial.objective, trial.batch, trial.autocast)
+        memory = _memory(config, module, trial.task, trial.rows, device, optimizer, kept)
+    else:
+        memory = _memory(config, outline_of(config, lambda: trial.task, device), trial.task, trial.rows, device, optimizer)
+    return _with_stack(memory, trial.attached.optimizer)
 
 
 def estimate_from_outline(
@@ -157,7 +177,10 @@ def estimate_from_outline(
     rows = -(-config.training.batch_size // (workers * config.training.gradient_accumulation))
     length = getattr(config.data, "sequence_length", None)
     sizes = task() if length is None else (PairTask if config.objective.num_references else TokenTask)(1, length)
-    return _memory(config, module, sizes, rows, device, _optimizer_of(config, module))
+    memory = _memory(config, module, sizes, rows, device, _optimizer_of(config, module))
+    if isinstance(config.optimizer, COSMOSConfig):  # a user's optimizer may fail on the meta device
+        return _with_stack(memory, config.optimizer.build(module))
+    return memory
 
 
 def _memory(
@@ -190,6 +213,19 @@ def _memory(
         return memory
     copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
     return memory._replace(copies=copies, sharded_copies=activations.copied_bytes(module, blocks_of(module)))
+
+
+def _with_stack(memory: MemoryEstimate, optimizer: Optimizer) -> MemoryEstimate:
+    """Adds the temporaries of COSMOS, whose stacks of matrices on a GPU are too large for the reserve."""
+    if memory.device.type != "cuda" or not isinstance(optimizer, COSMOS):
+        return memory
+
+    def stack(is_divided: bool) -> MemoryItem:
+        size = STACK_BYTES_PER_ENTRY * optimizer.largest_stack(memory.device, is_divided)
+        return MemoryItem(size, "estimated: the matrices that COSMOS updates at once")
+
+    parts = memory.parts | {"stack": stack(is_divided=optimizer.config.sharding is not None)}
+    return memory._replace(parts=parts, sharded_stack=stack(is_divided=True))
 
 
 def _has_autocast(config: RunConfig, device: torch.device) -> bool:
