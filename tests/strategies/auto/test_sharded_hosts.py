@@ -207,3 +207,30 @@ def test_a_config_learns_as_whole_hosts_do_and_resumes_on_equal_hosts_only(launc
     assert "needs equally many processes" in str(refused[0])
     succeed(launched(2, in_turn, config, tmp_path, resumed, (1, 1)))
     assert records(tmp_path / "fewer", "loss") == expected
+
+
+def reviewed(world, way):
+    """Chooses by given times, and then reviews by the clock and a probe."""
+    loop = Loop(world.rank, BUDGETS[way])
+    loop.train(range(24))
+    estimates = loop.strategy._estimates
+    estimates._given_link = None
+    loop.strategy._chooser._update_choice(probe_at=25)
+    loop.train(range(24, 27))
+    costs = loop.strategy.shared["way_costs"].clone()
+    state = deepcopy(loop.exchange.state_dict())
+    loop.exchange.finish()
+    again = Loop(world.rank, None)
+    again.exchange.load_state_dict(state)
+    assert torch.equal(again.strategy.shared["way_costs"], costs)
+    again.train(range(27, 29))
+    return costs, weights_of(again.exchange.finish())
+
+
+@pytest.mark.parametrize("way", [Gradients.FOUR_BITS, pytest.param(Gradients.LATE, marks=slow)])
+def test_all_processes_get_the_same_costs_from_a_review_and_save_them(workers, way):
+    (costs, weights), *others = workers(4, reviewed, way)
+    assert costs[0, way].any()
+    for their_costs, their_weights in others:
+        assert torch.equal(their_costs, costs)
+        assert torch.equal(their_weights, weights)
