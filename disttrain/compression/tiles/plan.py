@@ -13,7 +13,7 @@ from disttrain.compression.base import ceil_div
 from disttrain.compression.row_column.geometry import ROW_OF_A_VECTOR, TILE_HEIGHTS, TILE_WIDTHS, columns_for
 from disttrain.compression.row_column.scattered import MOST_TENSORS, ROW_BITS
 from disttrain.compression.stacks import MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, MessagePlan, Segment, Stack
-from disttrain.compression.tiles.shapes import Matrix, tile_shape_for
+from disttrain.compression.tiles.shapes import MatrixSize, tile_shape_for
 from disttrain.compression.tiles.stack import TileStack
 from disttrain.core.parameters import Layout, Unit
 from disttrain.worlds.parts import as_matrix
@@ -120,7 +120,7 @@ def _in_tiles(
     segments: Sequence[Segment], columns: Mapping[str, int], num_owners: int, bits: int
 ) -> tuple[TileStack, list[Segment]]:
     """Returns the tiles of some segments, and the segments' ends that are shorter than a tile's row."""
-    matrices = [Matrix(segment.numel, columns[segment.unit.name]) for segment in segments]
+    matrices = [MatrixSize(segment.numel, columns[segment.unit.name]) for segment in segments]
     tile = tile_shape_for(matrices, num_owners)
     tiled = []
     ends = []

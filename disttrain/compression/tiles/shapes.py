@@ -29,7 +29,7 @@ BITS_OF_PADDING = 4
 Indices = NDArray[np.int32]
 
 
-class Matrix(NamedTuple):
+class MatrixSize(NamedTuple):
     """A parameter, or some of its rows."""
 
     entries: int
@@ -44,12 +44,12 @@ class TileShape(NamedTuple):
     def entries(self) -> int:
         return self.height * self.width
 
-    def strips_of(self, matrix: Matrix) -> tuple[int, int]:
+    def strips_of(self, matrix: MatrixSize) -> tuple[int, int]:
         """Returns the number of a matrix's strips, and the chunks in each."""
         num_strips = matrix.columns // gcd(matrix.columns, self.width)
         return num_strips, matrix.entries // self.width // num_strips
 
-    def order_of(self, matrix: Matrix) -> tuple[Indices, Indices]:
+    def order_of(self, matrix: MatrixSize) -> tuple[Indices, Indices]:
         """Returns the indices of a matrix's chunks: those that fill whole tiles, one tile after another, and all others."""
         num_strips, length = self.strips_of(matrix)
         num_bands = length // self.height
@@ -59,13 +59,13 @@ class TileShape(NamedTuple):
         ends = grid[num_bands * self.height :]
         return bands.transpose(0, 2, 1).ravel(), np.concatenate([ends.T.ravel(), chunks[grid.size :]])
 
-    def count_for(self, matrices: Sequence[Matrix], multiple: int) -> int:
+    def count_for(self, matrices: Sequence[MatrixSize], multiple: int) -> int:
         """Returns how many tiles the chunks of some matrices need, rounded up to a ``multiple``."""
         chunks = sum(matrix.entries // self.width for matrix in matrices)
         return -(-chunks // (self.height * multiple)) * multiple
 
 
-def tile_shape_for(matrices: Sequence[Matrix], num_owners: int) -> TileShape:
+def tile_shape_for(matrices: Sequence[MatrixSize], num_owners: int) -> TileShape:
     """Weighs the bits of scales and padding against shared scales. Each of the owners must get equally many tiles."""
     entries = sum(matrix.entries for matrix in matrices)
     # A small matrix matters more than its share of the entries, so it counts with the root of their number.
@@ -81,7 +81,7 @@ def tile_shape_for(matrices: Sequence[Matrix], num_owners: int) -> TileShape:
     return min((TileShape(*sides) for sides in product(TILE_HEIGHTS, TILE_WIDTHS)), key=cost)
 
 
-def _cost_of_sharing(matrix: Matrix, tile: TileShape) -> float:
+def _cost_of_sharing(matrix: MatrixSize, tile: TileShape) -> float:
     rows_in_a_chunk = _overlaps(tile.width, matrix.columns)
     length = max(1, tile.strips_of(matrix)[1])
     rest = length % tile.height

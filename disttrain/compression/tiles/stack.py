@@ -20,7 +20,7 @@ from disttrain.compression.row_column import kernels, on_gpu
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.compression.stacks import Segment, Stack, sizes_in_a_range
-from disttrain.compression.tiles.shapes import Indices, Matrix, TileShape
+from disttrain.compression.tiles.shapes import Indices, MatrixSize, TileShape
 from disttrain.compression.vector_passes import fresh_empty
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import Parts
@@ -104,7 +104,7 @@ class TileStack(Stack):
     def _runs(self) -> list[tuple[int, Indices]]:
         """Returns the tiles' rows as runs of a segment's index and some of its chunks. Whole tiles come first."""
         pairs = zip(self.segments, self.columns, strict=True)
-        orders = [self.tile.order_of(Matrix(segment.numel, columns)) for segment, columns in pairs]
+        orders = [self.tile.order_of(MatrixSize(segment.numel, columns)) for segment, columns in pairs]
         whole, others = zip(*orders, strict=True)
         return [*enumerate(whole), *enumerate(others)]
 
