@@ -21,6 +21,9 @@ ALLOWED = {
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/contract.py item": 1,  # of a tensor on the CPU, when a run starts
     "compression/estimates.py tolist": 1,  # of a tensor on the CPU
+    "compression/feedback_states.py cpu": 1,  # once, after a checkpoint in another layout
+    "compression/moving_states.py cpu": 1,  # likewise
+    "compression/grouped_mean.py cpu": 1,  # for a checkpoint
     "compression/server_errors.py cpu": 1,  # for a checkpoint
     "compression/vector_passes.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU

@@ -149,6 +149,10 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         self.mean.by_parts.reduce_(units, gradients)
         self._close_in_a_group(self.mean)
 
+    def before_the_first_job(self) -> None:
+        """Commits the last step, unless a driver has. Inside a job, that would cost the host its lead over the GPU."""
+        self.settle()
+
     def _open(self, units: Sequence[Unit]) -> None:
         """Notes that ``units`` are reduced now, and begins a step if they are its first."""
         names = {unit.name for unit in units}

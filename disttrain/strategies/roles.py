@@ -272,6 +272,9 @@ class ReducesInPlace(ABC):
     def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
         """Like ``Strategy.reduce``, but overwrites the gradients, at the latest in the call with the step's last ones."""
 
+    def before_the_first_job(self) -> None:  # noqa: B027
+        """Runs under nccl before a pass's jobs. A read on the lane's stream does not yet wait for this pass's kernels."""
+
 
 def reduce_in_place(strategy: Strategy, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
     """Lets any strategy overwrite gradients by their means, which are complete once all parameters of the step have come."""

@@ -45,6 +45,38 @@ def test_cells_that_share_a_training_have_the_times_of_their_own():
     assert steps["pcie@28"].seconds < steps["pcie@1.5"].seconds
 
 
+@pytest.mark.parametrize("name", ARCHITECTURES)
+def test_on_a_fast_bus_plain_torch_needs_few_launches_and_keeps_up_with_the_hook(name):
+    """With its two phases, this is the cluster with the most launches."""
+    hook, ours = (measure_cells(Case(name, strategy=each), ["pcie@1.5", "pcie@28"]) for each in (TORCH, "quantized"))
+    assert ours["pcie@28"].launches <= (900 if PARAMETERS[name] <= 110e6 else 3700)
+    assert ours["pcie@28"].seconds <= 1.2 * hook["pcie@28"].seconds
+    assert ours["pcie@1.5"].seconds <= hook["pcie@1.5"].seconds
+    assert not ours["pcie@28"].result.counts.early_reads
+
+
+@pytest.mark.parametrize("cell", ["2x8@10", "2x1@10"])
+@pytest.mark.parametrize(
+    "name", [name if name == "efficientnet-b0" else pytest.param(name, marks=pytest.mark.slow) for name in ARCHITECTURES]
+)
+def test_on_ethernet_plain_torch_is_no_slower_than_the_hook(name, cell):
+    hook, ours = (measure_cells(Case(name, strategy=each), [cell])[cell] for each in (TORCH, "quantized"))
+    assert ours.launches <= (500 if PARAMETERS[name] <= 110e6 else 2200)
+    assert ours.seconds <= hook.seconds
+
+
+def test_without_a_driver_the_host_keeps_its_lead_over_the_gpu():
+    case = Case("efficientnet-b0", strategy="quantized")
+    attached, hooked = (measure(each, [25]).times[25] for each in (case, replace(case, without_driver=True)))
+    assert hooked.step_seconds < attached.step_seconds
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_the_kernels_move_few_bytes_for_each_parameter(hosts):
+    result = measure(Case("llama-1b", strategy="quantized", hosts=hosts, kernels=True), [10])
+    assert result.counts.memory_bytes["exchange"] <= 30 * result.memory.parameters
+
+
 def test_the_command_prints_a_model_beside_torch(monkeypatch, capsys):
     monkeypatch.setattr("sys.argv", ["gpu_step", "models", "--models", "resnet50", "--cells", "2x1@10"])
     main()

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from disttrain.core.parameters import Layout, Unit
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import overwrite, reduce_in_place
+from disttrain.strategies.roles import ReducesInPlace, overwrite, reduce_in_place
 from disttrain.worlds.world import InFlight, Lane
 
 MOST_JOBS = 64
@@ -47,6 +47,8 @@ class GradientJobs:
         self._held: list[tuple[Unit | None, Tensor]] = []  # the gradients for the next job
         self._held_entries = 0
         self._copies: list[tuple[Tensor, Tensor]] = []  # of gradients that are not contiguous; only jobs use this list
+        if is_whole_pass and lane.runs_at_once and isinstance(strategy, ReducesInPlace):
+            strategy.before_the_first_job()
 
     def add(self, units: Sequence[Unit | None], gradients: Sequence[Tensor]) -> None:
         """Takes gradients in their parameters' shapes. The caller keeps them alive."""
