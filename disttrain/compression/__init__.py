@@ -5,6 +5,7 @@ Then read `compressed_mean.py`: it combines a compressor with a rule of `error_f
 `feedback_step.py` applies the rule. `feedback_states.py` and `compact_error.py` keep its states, and `spikes.py` guards them.
 `held_errors.py` and `unused.py` leave frozen and unused weights alone, and `server_errors.py` serves checkpoints.
 `grouped_mean.py` lets a host send once: each process sends its part (`by_parts.py`) of a few large matrices (`stacks.py`).
+Among fixed workers, ``row_column`` sends gradients in `tiles/`. `moving_states.py` brings other checkpoints' states there.
 `contract.py` tries a user's compressor when a run starts.
 """
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from disttrain.compression.stacks import MessagePlan, Stack
+from disttrain.core.log import logger
 from disttrain.core.parameters import Unit
 from disttrain.worlds.part_owners import PartOwners
 from disttrain.worlds.world import InFlight
@@ -27,6 +28,10 @@ Across = Callable[[int, Sequence[Unit], Sequence[Tensor], bool], Sequence[Tensor
 """The function for the second stage. It takes a place, a unit for its part of each of the message's stacks, their vectors
 ``[L, b]`` of b entries, and whether the message is complete. It returns their means over the hosts, ``[1, b]``."""
 Gradients = Mapping[str, Tensor]
+SENT_AGAIN = (
+    "reduce() has got only some of the gradients that travel together, so their message is sent in each such call: give it all "
+    "parameters at once, or call reduce_in_place(), which waits for the others"
+)
 
 
 class _SentMessage(NamedTuple):
@@ -51,6 +56,7 @@ class MessagePipeline(ABC):
             for unit in units:
                 self._messages_of.setdefault(unit.name, []).append(number)
         self._in_flight: _SentMessage | None = None
+        self._has_warned = False
         self._begin_a_step()
 
     def _begin_a_step(self) -> None:
@@ -85,6 +91,9 @@ class MessagePipeline(ABC):
         numbers = sorted({number for name in means for number in self._messages_of.get(name, ())})
         # If these gradients have ended the step, `_gradients` is empty, and `_missing` counts for the next step already.
         incomplete = [number for number in numbers if self._gradients and self._missing[number]]
+        if incomplete and not self._has_warned:
+            self._has_warned = True
+            logger.warning(SENT_AGAIN)
         for number in incomplete:
             self._exchange_incomplete(number, means, like=gradients[0])
         return [mean[:1] for mean in means.values()]

@@ -208,6 +208,7 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
         return self.inner.arrangement
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
+        self.settle()  # the exchange in flight uses the states that this may replace
         self.inner.rearrange(saved)
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:

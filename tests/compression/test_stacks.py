@@ -100,12 +100,13 @@ def test_the_means_and_the_errors_add_up_to_the_gradients(workers):
 
 
 @pytest.mark.parametrize("config", CONFIGS, ids=lambda config: config.name)
-def test_reduce_returns_each_parameters_mean_at_once_and_leaves_the_same_states(config):
+def test_reduce_returns_each_parameters_mean_at_once_and_leaves_the_same_states(config, caplog):
     whole, single = begun(config, SHAPES, 6), begun(config, SHAPES, 6)
     gradients = drawn(whole, 0)
     expected = mean_of(whole, gradients)
     means = [single.reduce([unit], [unit.flat(gradients)])[0] for unit in reversed(single.layout.units)]
     assert torch.equal(gradients, drawn(whole, 0))
+    assert caplog.text.count("call reduce_in_place()") == 1
     assert (torch.cat(means[::-1], dim=1)[0] - gradients.mean(0)).norm() <= 1.05 * (expected - gradients.mean(0)).norm()
     torch.testing.assert_close(single.local | single.shared, whole.local | whole.shared, rtol=0, atol=0)
 

@@ -1,5 +1,7 @@
 """Compares the end of a resumed run with the weights that its release has stored."""
 
+from itertools import product
+
 import torch
 from safetensors.torch import load_file
 
@@ -15,6 +17,9 @@ CUT_ANEW = dict.fromkeys([("3c59eab", "sharded_hosts_econtrol"), ("3c59eab", "sh
 compares their states and losses."""
 ROUNDS_CUT_ANEW = {("3c59eab", "whole_hosts_co2"): 0.2}
 """The same for deltas. `test_rounds_in_groups.py` compares the states."""
+WITH_FEEDBACK = ["auto", "econtrol", "whole_hosts_econtrol", "whole_hosts_delay", "sharded_hosts_econtrol", "sharded_hosts_delay"]
+NOW_IN_TILES = dict.fromkeys(product(["3c59eab", "5df582a"], WITH_FEEDBACK), 0.3)
+"""Tiles round every entry anew, which moves such a run by about 0.2. `test_stored.py` also resumes it with its former scales."""
 
 
 def distance(one, other, suffix=""):
@@ -23,10 +28,10 @@ def distance(one, other, suffix=""):
     return float(torch.cat([(one[name] - other[name]).flatten() for name in one if name.endswith(suffix)]).norm())
 
 
-def assert_ends_as_stored(result, release, name, begun):
+def assert_ends_as_stored(result, release, name, begun, in_tiles=True):
     expected = HERE / release / "expected" / f"{name}.safetensors"
     off = distance(result, expected) / distance(HERE / release / begun, expected)
     print(f"{release} {name}: off by {off:.2g}")
-    assert off <= (UNGUARDED | CUT_ANEW | ROUNDS_CUT_ANEW).get((release, name), NEAR)
+    assert off <= (UNGUARDED | CUT_ANEW | ROUNDS_CUT_ANEW | (NOW_IN_TILES if in_tiles else {})).get((release, name), NEAR)
     if (release, name) in UNGUARDED:
         assert distance(result, expected, "bias") <= NEAR * distance(HERE / release / begun, expected, "bias")

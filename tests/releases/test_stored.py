@@ -5,19 +5,23 @@ import multiprocessing
 import os
 import signal
 from concurrent.futures import ProcessPoolExecutor
+from unittest.mock import patch
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
 from disttrain.cli.commands import app
+from disttrain.compression.feedback_states import is_expendable
 from disttrain.config import load_config
 from disttrain.core.import_path import preload
 from disttrain.launch.exit_codes import exit_code_of
 from disttrain.legacy import format_1
+from disttrain.strategies.compressed import Compressed
 from tests.releases.conftest import HERE, RELEASES, having
 from tests.releases.processes import python, succeed
 from tests.releases.record import elastic
-from tests.releases.results import assert_ends_as_stored
+from tests.releases.results import NOW_IN_TILES, assert_ends_as_stored
 
 pytestmark = pytest.mark.multiprocess
 
@@ -49,6 +53,39 @@ def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(server, copy_of
         contents(HERE / release / f"stopped/{name}/checkpoints").items()
         < contents(folder / f"stopped/{name}/checkpoints").items()
     )
+
+
+def move_into_tiles_and_back():
+    repack = Compressed._repack
+
+    def there_and_back(strategy):
+        Compressed._repack = lambda _: None
+        packing = strategy._packing
+        stored = {name: state.clone() for name, state in (strategy.local | strategy.shared).items()}
+        repack(strategy)
+        assert strategy.arrangement["tiles"]
+        with patch("disttrain.strategies.compressed.packing_for", lambda _: packing):
+            repack(strategy)
+        for name, state in (strategy.local | strategy.shared).items():
+            if is_expendable(name):  # tests/compression/test_moving_states.py compares the errors that are rounded again
+                state.copy_(stored[name])
+            else:
+                assert state.any()
+                assert torch.equal(state, stored[name]), name
+        print("every entry is back", flush=True)
+
+    Compressed._repack = there_and_back
+
+
+@pytest.mark.parametrize(("release", "name"), NOW_IN_TILES)
+def test_tiles_keep_every_stored_entry_and_with_its_former_scales_the_run_ends_as_it_did(server, copy_of, release, name):
+    folder = copy_of(release, f"stopped/{name}")
+    run = STORED[release]["runs"][name]
+    code, output = resume(server, folder, run, name, before=move_into_tiles_and_back)
+    assert code == 0, output
+    assert output.count("every entry is back") == run["workers"]
+    model = f"stopped/{name}/model.safetensors"
+    assert_ends_as_stored(folder / model, release, name, model, in_tiles=False)
 
 
 @pytest.mark.parametrize("release", having("stopped/elastic"))

@@ -78,7 +78,9 @@ class DDPRoute(GradientRoute):
             refuse_other_accelerators(next(iter(parameters.values())).device)
         self._strategy = strategy
         self._world = strategy.world
-        self._skips_buckets = getattr(ddp, "skip_all_reduce_unused_params", False)
+        self._is_static = getattr(ddp, "static_graph", False)
+        skips_unused = getattr(ddp, "skip_all_reduce_unused_params", False)
+        self._skips_buckets = skips_unused and (ddp.find_unused_parameters or self._is_static)
         self._saved_buckets = SavedBuckets()
         self._lay_out(parameters)
         self._loop: TrainingLoop | None = None
@@ -212,10 +214,15 @@ class DDPRoute(GradientRoute):
         if lane is None:
             return self._start_mean(bucket)
         done = self._hand_over(lane, bucket.parameters(), gradients_in(bucket))
-        if self._skips_buckets and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
+        if self._may_skip_the_last_bucket and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
             # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
             Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
         return done.then(partial(_buffer_after, buffer))
+
+    @property
+    def _may_skip_the_last_bucket(self) -> bool:
+        """A static graph always skips the same buckets. With reentrant checkpointing, it has many ends of backward."""
+        return self._skips_buckets and not (self._is_static and self.exchanges >= PASSES_TO_LASTING_BUCKETS)
 
     def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
         if self.exchanges == exchanges_before:
