@@ -9,19 +9,22 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+_last_counts = {}
+"""By socket. The connections of a dropped model are closed at any moment, which must not lower the total."""
+
 
 def bytes_sent():
     """By this process through its TCP connections, as the kernel counts them, without what a busy machine sent twice.
 
     Not the loopback interface's counter, to which every other process on the machine adds.
     """
-    total = 0
     for place in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):  # the descriptor of this very listing
-            if os.readlink(place).startswith("socket:"):
+            name = os.readlink(place)
+            if name.startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(place.name))) as connection:
-                    total += bytes_sent_by(connection)
-    return total
+                    _last_counts[name] = bytes_sent_by(connection)
+    return sum(_last_counts.values())
 
 
 def bytes_sent_at_the_end():

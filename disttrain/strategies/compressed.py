@@ -49,7 +49,7 @@ from disttrain.strategies.roles import (
     report_lost_errors,
 )
 from disttrain.worlds.messages import PLAIN, Attendance, Header
-from disttrain.worlds.part_owners import PartOwners, lone_owners
+from disttrain.worlds.part_owners import PartOwners, lone_owners, sends_directly
 from disttrain.worlds.weighing import Weights
 
 FADING = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
@@ -109,7 +109,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
     @property
     def _is_relayed(self) -> bool:
         """Whether a hub or a sharded worker's leader passes the messages on. Both need a payload for each parameter."""
-        return self.owners is None and (self.world.elastic or self.world.part.is_joined or self.world.site.size > 1)
+        return self.owners is None and not sends_directly(self.world)
 
     def _senders(self) -> PartOwners:
         if self.owners is not None:
@@ -313,9 +313,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         mean = self.mean
         packing = self._saved_packing or self._packing
         are_tiles = packing is Packing.TILES
-        part = self.world.part
-        is_sharded = part.is_joined or not part.has_all_rows  # its states were restored by parameter, and fit already
-        if size == self.group_size == 1 and (is_sharded or not are_tiles):
+        if size == self.group_size == 1 and (self.world.part.restores_by_parameter or not are_tiles):
             mean.adopt(saved)
             return
         servers = len(saved) // size if SERVER_ERROR in without_index(saved[0]) else 1

@@ -33,6 +33,11 @@ class ModelPart:
     has_all_rows = True
     """False if the vector has FSDP's own shards, which are some rows of every matrix, and exchanges them as they are."""
 
+    @property
+    def restores_by_parameter(self) -> bool:
+        """Whether a checkpoint of other workers gives this process its states parameter by parameter, so that they fit."""
+        return self.is_joined or not self.has_all_rows
+
     def whole(self, layout: Layout) -> Layout:
         """Returns the layout of the worker's model, given that of the vector."""
         return layout

@@ -87,6 +87,11 @@ def owners_in(world: World, group_size: int) -> PartOwners | None:
     return in_groups(world, group_size, num_parts=group_size, in_step=True)
 
 
+def sends_directly(world: World) -> bool:
+    """Returns whether a worker without a group reaches the others itself, and not through a hub or a sharded worker's leader."""
+    return not world.elastic and not world.part.is_joined and world.site.size == 1
+
+
 def lone_owners(world: World) -> PartOwners:
     """Creates the lane for workers without groups, each of which sends its whole gradient."""
     return PartOwners([], [world.lane("steps across", in_step=True)], num_parts=1)

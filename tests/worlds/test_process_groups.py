@@ -131,4 +131,4 @@ def in_many_trials(world):
 
 
 def test_the_groups_and_threads_of_dropped_models_go_and_all_others_stay(workers):
-    assert workers(2, in_many_trials) == [([4, 4, 4], [0, 1])] * 2
+    assert workers(2, in_many_trials) == [([5, 5, 5], [0, 1])] * 2

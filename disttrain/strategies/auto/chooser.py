@@ -107,7 +107,7 @@ class Chooser:
         self._estimates.ways = allowed_ways(may_compress and can_compress, may_delay)
         senders = Senders(self._world.size // hosts.group_size, hosts.group_size)
         if self._peers.shards is not None:
-            senders = Senders(self._world.size, self._world.site.size, is_sharded=True)
+            senders = Senders(self._world.size, shards=self._world.site.size)
         self._estimates.experience.begin(StepModel(self._rounds.whole_layout, self._rounds.x.element_size(), senders))
         crowding = 1.0
         if self._config.link is None and hosts.group_size > 1:  # in a probe, the workers of a host share its link

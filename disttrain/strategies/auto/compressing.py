@@ -48,15 +48,16 @@ class Senders(NamedTuple):
     """The workers, groups or sharded hosts that each send once over the link."""
 
     number: int
-    parts: int = 1
-    """The processes of a sender, which divide the compressing."""
-    is_sharded: bool = False
+    group_size: int = 1
+    """The workers of a sender."""
+    shards: int = 1
+    """The processes of a worker."""
     has_gpus: bool = True
 
     @property
-    def group_size(self) -> int:
-        """The workers of a sender."""
-        return 1 if self.is_sharded else self.parts
+    def parts(self) -> int:
+        """The processes of a sender, which divide the compressing."""
+        return self.group_size * self.shards
 
     @property
     def backward_share(self) -> float:
@@ -102,7 +103,7 @@ def trial_seconds(config: StrategyConfig, layout: Layout, senders: Senders) -> f
     """Returns the time of a delay's trial step, if there is one. The host has just waited for the mean, so it has no lead."""
     if not (isinstance(config, InGroupsConfig) and config.delay):
         return 0.0
-    own = layout.numel / senders.parts if senders.is_sharded else layout.numel
+    own = layout.numel / senders.shards
     return Kernels(TRIAL_LAUNCHES * len(layout.units), TRIAL_BYTES * own).seconds(senders.has_gpus)
 
 
@@ -131,7 +132,7 @@ def messages_of(config: StrategyConfig, layout: Layout, senders: Senders) -> Mes
     has_two_phases = reducer == "two_phase" or (reducer == "auto" and senders.number > 2)
     if sends_tiles(config):
         return _messages_of_tiles(layout, senders, has_two_phases)
-    is_by_parts = isinstance(config, InGroupsConfig) and (senders.is_sharded or senders.parts > 1)
+    is_by_parts = isinstance(config, InGroupsConfig) and senders.parts > 1
     if is_by_parts:
         together = buckets(layout.units, max(PART_ENTRIES * senders.parts, layout.numel // MESSAGES_BY_PARTS))
     elif isinstance(config, LocalUpdatesConfig):
@@ -150,8 +151,8 @@ def sends_tiles(config: StrategyConfig) -> bool:
 
 def _messages_of_tiles(layout: Layout, senders: Senders, has_two_phases: bool) -> Messages:
     """A message is ready with the bucket that has its last entry."""
-    own = max(1, layout.numel * senders.group_size // senders.parts)
-    most = message_entries(own, senders.group_size, senders.number if has_two_phases else 1, senders.is_sharded)
+    own = max(1, layout.numel // senders.shards)
+    most = message_entries(own, senders.group_size, senders.number if has_two_phases else 1, is_sharded=senders.shards > 1)
     sizes = message_sizes(own, most)
     shares = [size / sum(sizes) for size in sizes]
     moments = [bucket.ready for bucket in portions_of(buckets(layout.units), layout)]

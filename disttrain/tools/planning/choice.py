@@ -131,7 +131,7 @@ class ForecastInputs(NamedTuple):
 
     @property
     def model(self) -> StepModel:
-        senders = Senders(len(self.workers), self.devices, self.is_sharded, self.has_gpus)
+        senders = Senders(len(self.workers), self.host.workers, self.host.processes_of_a_worker, self.has_gpus)
         return StepModel(self.layout, self.entry_bytes, senders, self.passes)
 
     @property

@@ -29,17 +29,17 @@ class Host(NamedTuple):
         return max(gpu_costs.ETHERNET_BYTES_PER_SECOND.values()) if self.has_gpus else inf
 
     @property
-    def _processes_of_a_worker(self) -> int:
+    def processes_of_a_worker(self) -> int:
         return self.devices // self.workers
 
     def gloo_seconds(self, wire_bytes: int) -> float:
         """Returns the least time in which a worker sends these bytes by gloo. Each of its processes has a connection."""
-        seconds = wire_bytes / self._processes_of_a_worker / gpu_costs.GLOO_BYTES_PER_SECOND
+        seconds = wire_bytes / self.processes_of_a_worker / gpu_costs.GLOO_BYTES_PER_SECOND
         return seconds if self.has_gpus or self.devices > 1 else 0.0
 
     def staging_seconds(self, sent_bytes: int, received_bytes: int) -> float:
         """Returns the time for which a worker's message of gloo passes the host's memory."""
-        seconds = (sent_bytes + received_bytes) / self._processes_of_a_worker / gpu_costs.PCIE_BYTES_PER_SECOND["pageable"]
+        seconds = (sent_bytes + received_bytes) / self.processes_of_a_worker / gpu_costs.PCIE_BYTES_PER_SECOND["pageable"]
         return seconds if self.has_gpus else 0.0
 
 

@@ -53,7 +53,8 @@ def _senders(config: StrategyConfig, num_hosts: int, host: Host) -> int:
 
 
 def senders_of(config: StrategyConfig, num_hosts: int, host: Host) -> Senders:
-    return Senders(_senders(config, num_hosts, host), num_parts_of(config, host), host.is_sharded, host.has_gpus)
+    shards = host.processes_of_a_worker
+    return Senders(_senders(config, num_hosts, host), num_parts_of(config, host) // shards, shards, host.has_gpus)
 
 
 def times_as_many_bytes(config: StrategyConfig, layout: Layout, small: Layout, num_hosts: int, host: Host) -> float:

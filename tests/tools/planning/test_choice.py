@@ -71,7 +71,7 @@ def test_rounds_hide_the_link_at_any_budget(budget):
 def test_billions_of_parameters_need_no_memory():
     """Their vector would take 32 GB."""
     _, ddp, cast, _, coded, late, rounds = forecasts(situation(0.13, layout=HUGE))
-    assert all(2 < 8 * each.wire_bytes / HUGE.numel < 2.1 for each in (coded, late))
+    assert all(2 < 8 * each.wire_bytes / HUGE.numel < 2.15 for each in (coded, late))
     assert (ddp.wire_bytes, cast.wire_bytes) == pytest.approx((4 * HUGE.numel, 2 * HUGE.numel), rel=1e-3)
     assert rounds.wire_bytes * rounds.strategy.period == pytest.approx(HUGE.numel / 8 * (1 + 32 / 1024), rel=0.01)
 

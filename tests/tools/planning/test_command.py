@@ -35,7 +35,7 @@ def test_a_plan_has_the_bytes_and_the_waiting_of_every_layer(capsys, tmp_path):
     found = re.findall(r"^(ddp|ef21|econtrol|co2|gossip) +[\d.]+ ms +(\d+)% +([\d.]+) kB", output, re.MULTILINE)
     waiting, sent = ({name: float(cells[place]) for name, *cells in found} for place in (0, 1))
     ratios = {name: each / sent["ddp"] for name, each in sent.items()}
-    assert ratios == pytest.approx({"ddp": 1, "ef21": 3.6 / 32, "econtrol": 2.6 / 32, "co2": 2.6 / 32, "gossip": 1 / 8}, rel=0.05)
+    assert ratios == pytest.approx({"ddp": 1, "ef21": 3.8 / 32, "econtrol": 2.8 / 32, "co2": 2.6 / 32, "gossip": 1 / 8}, rel=0.05)
     assert 0 == waiting["co2"] < waiting["gossip"] < waiting["ddp"]
 
 

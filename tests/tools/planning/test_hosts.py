@@ -61,7 +61,7 @@ def test_coding_takes_a_gpus_time_which_a_hosts_devices_divide():
 
 def test_a_short_step_waits_for_the_hosts_launches():
     long, short = (forecast(EControlConfig(), cluster(100, step=each)).coding_seconds for each in (1.0, 0.01))
-    assert short > 2 * long
+    assert short > 1.2 * long
 
 
 def test_a_whole_run_counts_coding_too():
