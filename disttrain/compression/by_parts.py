@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from disttrain.compression.stacks import MessagePlan, Stack
@@ -85,7 +86,8 @@ class MessagePipeline(ABC):
         A message that still lacks gradients is therefore sent twice: now with zeros in their place, and again when it is
         complete.
         """
-        means = {unit.name: gradient.clone() for unit, gradient in zip(units, gradients, strict=True)}
+        copies = torch._foreach_mul(list(gradients), 1) if gradients else ()  # clones would take a launch each
+        means = {unit.name: copy for unit, copy in zip(units, copies, strict=True)}
         self.reduce_(units, list(means.values()))
         self._finish_message()
         numbers = sorted({number for name in means for number in self._messages_of.get(name, ())})

@@ -56,6 +56,8 @@ FADING = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(de
 """By bits, the default feedback of ``row_column``. An old error says little about the present weights."""
 LEANEST = {1: CompactEF14(decay=0.8), 2: CompactEF14(), 3: CompactEF14(), 4: NoFeedback()}
 """By bits, the feedback of ``quantized``."""
+KEEPS_SCALES = "keeps_scales"
+"""With this key in a saved arrangement, a run that began without tiles goes on without them. ``compressed`` always does."""
 
 
 class _Exchanged(NamedTuple):
@@ -79,9 +81,10 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         super().__init__(config)
         self.mean: CompressedMean | GroupedMean = CompressedMean(config)
         self._lone_owners: PartOwners | None = None
-        # A checkpoint may change these two: see rearrange().
+        # A checkpoint may change these three: see rearrange().
         self._relays_parts = True  # whether a sharded worker whose leader sends for it may take two phases
         self._packing = packing_for(config)
+        self._keeps_scales = False
         self._saved_group_size: int | None = None
         self._saved_packing: Packing | None = None
 
@@ -120,8 +123,10 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
 
     def _repack(self) -> None:
         """Moves the states into tiles, or out of them, if a checkpoint had them otherwise than this run needs them."""
+        if self._is_relayed or self._keeps_scales:
+            return
         packing = packing_for(self.config)
-        if packing is self._packing or Packing.TILES not in (packing, self._packing) or self._is_relayed:
+        if packing is self._packing or Packing.TILES not in (packing, self._packing):
             return
         old = LaidOutStates.of(self.mean, self._senders())
         old.offload()
@@ -285,7 +290,11 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
         """Lays out the states as the saved run did. Checkpoints of earlier releases lack some of the keys."""
-        if not self.local and saved.get("joins"):  # without states, any groups will do
+        self._keeps_scales = not saved.get("tiles") and (KEEPS_SCALES in saved or self.config.name == "compressed")
+        leaves_tiles = self._keeps_scales and self._packing is Packing.TILES
+        if leaves_tiles:
+            self.context.notify("note: gradients keep the checkpoint's scales; a new run takes tiles, which are faster")
+        if not self.local and saved.get("joins") and not leaves_tiles:  # without states, any groups will do
             return
         self._saved_group_size = saved.get("group_size", 1)
         before = (self._relays_parts, self._packing)

@@ -16,6 +16,7 @@ from disttrain.strategies import strategies
 from tests.compression import own_compressors as own
 from tests.compression.drive import begun, step
 from tests.compression.vectors import gaussian
+from tests.history import ROOT
 from tests.releases.processes import python
 
 
@@ -108,7 +109,8 @@ def federated(**settings):
 
 def run(server, folder, fault, command, sections):
     imports = f"from disttrain.compression import compressors\nfrom {own.__name__} import {fault}\n"
-    (folder / "mine.py").write_text(f"{imports}compressors.register({fault})\n")
+    path = f"import sys\nsys.path.append({str(ROOT)!r})\n"  # for the workers that the command starts
+    (folder / "mine.py").write_text(f"{path}{imports}compressors.register({fault})\n")
     (folder / "run.yaml").write_text(json.dumps(TASK | sections | {"recording": {"report": False}}))
     return python(server, folder, ["-m", "disttrain", *command.split()])
 

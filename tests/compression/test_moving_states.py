@@ -1,11 +1,13 @@
 """The states of a checkpoint that is not in tiles arrive there entry by entry, and go back for another compressor."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from torch import nn
 
 import disttrain
-from disttrain.compression import EF14, Int8, RowColumn
+from disttrain.compression import EF14, Int8, NoFeedback, RowColumn
 from disttrain.compression.compact_error import COMPACT_KINDS
 from disttrain.strategies import CompressedConfig, EControlConfig, EF21Config, QuantizedConfig
 from disttrain.strategies.restoring import restore_states
@@ -50,6 +52,20 @@ def test_states_by_shape_and_by_width_arrive_in_tiles(name, workers, group_size)
             assert torch.equal(after[kind], values), kind
 
 
+@pytest.mark.parametrize("feedback", [EF14(), NoFeedback()], ids=str)
+@pytest.mark.parametrize("group_size", [1, 2])
+def test_compressed_keeps_the_scales_with_which_it_began(group_size, feedback):
+    config = CompressedConfig(compressor=RowColumn(bits=4), feedback=feedback, group_size=group_size)
+    with without_tiles():
+        old = begun(config, SHAPES, 4)
+        mean_of(old, drawn(old, 0))
+    new = resumed(old, config)
+    with without_tiles():
+        expected = mean_of(old, drawn(old, 1))
+    torch.testing.assert_close(mean_of(new, drawn(old, 1)), expected, rtol=0, atol=0)
+    assert "tiles" not in new.arrangement
+
+
 @pytest.mark.parametrize("workers", [2, 4])
 def test_states_leave_the_tiles_for_another_compressor(workers):
     old = begun(CompressedConfig(compressor=RowColumn(), feedback=EF14()), SHAPES, workers)
@@ -57,6 +73,20 @@ def test_states_leave_the_tiles_for_another_compressor(workers):
     new = resumed(old, CompressedConfig(compressor=Int8()))
     assert "tiles" not in new.arrangement
     torch.testing.assert_close(entries_of(new), entries_of(old), rtol=0, atol=0)
+
+
+def test_a_relayed_run_adopts_the_mean_of_states_in_tiles():
+    old = begun(EControlConfig(), SHAPES, 2)
+    mean_of(old, drawn(old, 0))
+    with patch("disttrain.strategies.compressed.sends_directly", lambda _: False), small_stacks():
+        new = begun(EControlConfig(), SHAPES, 2)
+        new.rearrange(old.arrangement)
+        new.adopt([{name: state[rank : rank + 1] for name, state in old.local.items()} for rank in range(2)])
+    assert "tiles" not in new.arrangement
+    after = entries_of(new)
+    for kind, values in entries_of(old).items():
+        assert values.any()
+        torch.testing.assert_close(after[kind].mean(0), values.mean(0))
 
 
 def means_around_an_upgrade(world, group_size):

@@ -17,7 +17,7 @@ CUT_ANEW = dict.fromkeys([("3c59eab", "sharded_hosts_econtrol"), ("3c59eab", "sh
 compares their states and losses."""
 ROUNDS_CUT_ANEW = {("3c59eab", "whole_hosts_co2"): 0.2}
 """The same for deltas. `test_rounds_in_groups.py` compares the states."""
-WITH_FEEDBACK = ["auto", "econtrol", "whole_hosts_econtrol", "whole_hosts_delay", "sharded_hosts_econtrol", "sharded_hosts_delay"]
+WITH_FEEDBACK = ["econtrol", "whole_hosts_econtrol", "whole_hosts_delay", "sharded_hosts_econtrol", "sharded_hosts_delay"]
 NOW_IN_TILES = dict.fromkeys(product(["3c59eab", "5df582a"], WITH_FEEDBACK), 0.3)
 """Tiles round every entry anew, which moves such a run by about 0.2. `test_stored.py` also resumes it with its former scales."""
 

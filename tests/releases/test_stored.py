@@ -21,7 +21,7 @@ from disttrain.strategies.compressed import Compressed
 from tests.releases.conftest import HERE, RELEASES, having
 from tests.releases.processes import python, succeed
 from tests.releases.record import elastic
-from tests.releases.results import NOW_IN_TILES, assert_ends_as_stored
+from tests.releases.results import NOW_IN_TILES, assert_ends_as_stored, distance
 
 pytestmark = pytest.mark.multiprocess
 
@@ -92,6 +92,22 @@ def test_tiles_keep_every_stored_entry_and_with_its_former_scales_the_run_ends_a
 def test_an_elastic_run_resumes_as_one(server, copy_of, release):
     run = elastic(STORED[release]["runs"]["elastic"])
     assert_resumes(server, copy_of(release, "stopped/elastic"), release, "elastic", run)
+
+
+@pytest.mark.slow
+def test_error_feedback_leaves_its_tiles_for_an_elastic_run_and_comes_back(server, copy_of):
+    folder, run = copy_of("5df582a"), STORED["5df582a"]["runs"]["econtrol"]
+
+    def trained(way, name, *more):
+        code, output = resume(server, folder, way, name, "strategy.delay=0", *more)
+        assert code == 0, output
+        return folder / f"stopped/{name}/model.safetensors"
+
+    expected = trained(run, "fixed")
+    way = distance(trained(run, "moved", "training.stop_after=13"), expected)
+    trained(elastic(run), "moved", "training.stop_after=16")
+    # Each move gives all workers the mean of their states, which tests/compression/test_moving_states.py compares.
+    assert distance(trained(run, "moved"), expected) < 0.6 * way
 
 
 def die_in_the_migration():

@@ -157,6 +157,7 @@ class WeightsInVector(WholeWeights):
         self._is_at_the_start = False
         self._loads.state_dicts.forget_writes()
         if self.strategy.replicated:
+            self._overwrites.own = None  # these steps take no new sample, so that of a restore would show them as a load
             return self.strategy.before_step()
         is_due = self._roll_call is not None and (self.strategy.exchange_due or self._also_exchanges(step))
         with self.vector.live(), self._copies.following():

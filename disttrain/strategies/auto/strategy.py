@@ -28,6 +28,7 @@ from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 from disttrain.strategies.auto.peers import ReplicaPeers
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
+from disttrain.strategies.compressed import KEEPS_SCALES
 from disttrain.strategies.needs import Need
 from disttrain.strategies.optimizer_kind import KindName
 from disttrain.strategies.roles import (
@@ -444,7 +445,7 @@ class Auto(
         self._chooser.allow(may_compress=may_compress or way != Gradients.EXACT, may_delay=bool(saved.get("may_delay", True)))
         self._set_way(way, has_full_errors=bool(saved.get("full_errors", True)))
         if isinstance(self.delegate, HasArrangement):
-            self.delegate.rearrange(saved)
+            self.delegate.rearrange({**saved, KEEPS_SCALES: 1})
 
 
 def _with_prefix(states: Mapping[str, Tensor]) -> dict[str, Tensor]:
