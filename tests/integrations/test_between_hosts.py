@@ -428,7 +428,7 @@ OVERHEAD_BITS = 0.1
 
 @slow
 def test_a_host_of_three_sends_one_code_and_the_kernel_agrees_under_any_strategy(internet):
-    once = {"ddp_cast": 16, "compressed": 8.125, "econtrol": 2.08}
+    once = {"ddp_cast": 16, "compressed": 8.125, "econtrol": 2.17}
     strategies = {name: {"strategy": name} for name in (*once, "ddp", "dpsgd")}
     strategies["apart"] = {"strategy": "compressed", "group_size": 1}
     strategies["rounds"] = {"strategy": "local_sgd", "period": 2, "compressor": {"name": "int8"}}

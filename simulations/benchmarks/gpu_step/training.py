@@ -76,7 +76,7 @@ def train(case: Case) -> tuple[Trace, float]:
     """Returns the trace, and the number of trained parameters that the GPU holds."""
     scale_the_costs(CARDS[case.card])
     all_send_by_gloo = find_spec("disttrain.worlds.host_world") is not None
-    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus), has_triton=case.kernels)
+    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus, has_triton=case.kernels))
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)

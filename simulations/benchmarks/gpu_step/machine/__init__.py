@@ -26,7 +26,7 @@ from simulations.benchmarks.gpu_step.machine import (
 from simulations.benchmarks.gpu_step.machine.routes import Cluster
 
 
-def install(cluster: Cluster, has_triton: bool = False) -> None:
+def install(cluster: Cluster) -> None:
     """Turns this process into the cluster's first worker, for good."""
     tensors.install()
     devices.install()
@@ -36,5 +36,5 @@ def install(cluster: Cluster, has_triton: bool = False) -> None:
     peers.install(cluster)
     groups.install(cluster)
     relay.install()
-    fused.install(has_triton)
+    fused.install(cluster.has_triton)
     dispatch.install()

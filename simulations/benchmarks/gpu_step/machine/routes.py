@@ -17,6 +17,7 @@ class Cluster(NamedTuple):
     all_send_by_gloo: bool = False
     pcie: float | None = None
     """The GB/s that each GPU sends by nccl inside a host without NVLink."""
+    has_triton: bool = False
 
     def host_of(self, rank: int) -> int:
         return rank // self.gpus
