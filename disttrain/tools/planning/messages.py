@@ -15,7 +15,7 @@ from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.planning.host import Host
 from disttrain.worlds.process_groups import MOST_COMMUNICATORS
 
-CODING_BYTES, JOINING_BYTES = 40, 12
+CODING_BYTES, JOINING_BYTES = 40, 22
 """The reserved memory for each entry of a process's part of a message, and of a whole message that a group cuts and joins."""
 PIECE_BYTES = 12
 """The temporaries of coding alone, for each entry of a piece."""
@@ -75,7 +75,7 @@ def temporary_bytes(numel: int, num_parts: int, is_sharded: bool) -> int:
     """Returns the memory that a process needs for one message, if ``num_parts`` processes exchange a model by parts."""
     own = numel // num_parts
     entries = min(own, MOST_ENTRIES_OF_SHARDS if is_sharded else MOST_ENTRIES, max(LEAST_ENTRIES, own // MESSAGES_IN_A_STEP))
-    return entries * (CODING_BYTES + JOINING_BYTES * (1 if is_sharded else num_parts))
+    return entries * (CODING_BYTES + (0 if is_sharded else JOINING_BYTES * num_parts))
 
 
 def bucket_bytes(config: CompressedConfig, layout: Layout) -> int:
