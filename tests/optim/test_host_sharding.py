@@ -199,8 +199,8 @@ def drifting(world, hosts):
                 tensor.mul_(1 + 1e-3 * (hosts[world.rank] != hosts[0]))
 
     optimizer.register_step_post_hook(err)
-    exchange = disttrain.attach(model, optimizer, "ddp")
     with patch.object(drift, "STEPS_BETWEEN", 4):
+        exchange = disttrain.attach(model, optimizer, "ddp")
         for _ in range(4):
             model(torch.randn(4, 8)).square().mean().backward()
             optimizer.step()

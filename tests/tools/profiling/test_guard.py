@@ -233,6 +233,17 @@ def test_of_two_hosts_the_last_restores_what_both_have_changed(before, first_to_
     assert state_of("out") == before
 
 
+def test_a_folder_keeps_its_time_if_one_host_moves_a_file_to_which_another_writes(before):
+    writing = waiting_after("echo more >> out/step_1/model.pt", "writing")
+    moving = waiting_after("mv out/step_1/model.pt out/step_1/moved.pt", "moving")
+    Path("moving").unlink()
+    wait_until(lambda: not Path("out/step_1/moved.pt").exists())
+    Path("writing").unlink()
+    for host in (writing, moving):
+        host.end(60)
+    assert state_of("out") == before
+
+
 # --- kills -----------------------------------------------------------------------------------------------------------
 
 

@@ -45,10 +45,14 @@ class FileKeeper:
             return
         if relative not in self.journal.names:
             self.journal.add(self._note_of(path))
-        self.journal.hold(relative)
         self._held_names.add(relative)
-        if os.path.dirname(relative):
-            self.keep_name(os.path.dirname(path))
+        self._hold_with_its_folders(relative)
+
+    def _hold_with_its_folders(self, relative: str) -> None:
+        """Otherwise another guard might restore a folder first, whose time would change when this path comes back."""
+        self.journal.hold(relative)
+        if folder := os.path.dirname(relative):
+            self.keep_name(self.journal.absolute(folder))
 
     def _note_of(self, path: str) -> PathNote:
         relative = self.journal.relative(path)
@@ -88,7 +92,7 @@ class FileKeeper:
             note = self._with_a_copy(note, change, status)
         if note != self.journal.contents.get(status.st_ino):
             self.journal.add(note)
-        self.journal.hold(note.path)
+        self._hold_with_its_folders(note.path)
 
     def _origin_of(self, path: str, status: os.stat_result) -> str | None:
         """Returns the path that a file had before the trial. Returns None if the trial has made it, or if a copy is kept."""
