@@ -70,7 +70,7 @@ def test_profile_and_attach_go_before_torchrun(terminal):
     terminal.wait_for(terminal.start(profile))
     assert "4 bits (quantized)" in terminal.said
     terminal.wait_for(terminal.start(attach))
-    assert "quantized has sent" in terminal.said
+    assert "less than torch DDP's 210.2 MB" in terminal.said
 
 
 @pytest.mark.slow
