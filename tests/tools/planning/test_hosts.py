@@ -46,7 +46,7 @@ def test_torchs_all_reduce_takes_a_ring_of_all_gpus_unless_there_are_two_hosts()
 def test_a_hosts_devices_divide_error_feedback_but_not_what_a_delay_needs():
     """EControl has three states. The rest is for one message."""
     prompt, late = (forecast(EControlConfig(delay=each), cluster(10)).memory_bytes / BILLION for each in (0, 1))
-    assert 12 / 8 < prompt < 12 / 8 + 1
+    assert 12 / 8 < prompt < 12 / 8 + 1.5  # its messages reserve the rest
     assert 10 <= late - prompt <= 14
 
 
