@@ -34,6 +34,7 @@ from disttrain.federated.config import FederatedConfig
 from disttrain.optim import AdamWConfig, ConstantConfig, OptimizerConfig, ScheduleConfig
 from disttrain.recording.weights import load_weights
 from disttrain.strategies import DDPConfig, Strategy, StrategyConfig
+from disttrain.strategies.every_step import keeps_a_full_shard
 from disttrain.strategies.needs import SHARDED, refuse_unmet
 from disttrain.strategies.roles import ForwardOnly
 from disttrain.tasks import huggingface_files
@@ -45,6 +46,14 @@ from disttrain.tasks.data.tokenizer_files import BYTES
 from disttrain.tasks.models import ModelConfig, PlmConfig
 from disttrain.tasks.models.pretrained import PretrainedConfig
 from disttrain.tasks.objectives import NextToken, Objective
+
+
+def check_full_shard(strategy: StrategyConfig) -> None:
+    """Raises a ValueError unless a model that is sharded over all hosts can train under a strategy."""
+    if not isinstance(strategy, DDPConfig) and not keeps_a_full_shard(strategy):
+        raise ValueError(f"with these settings, {strategy.name} needs a model on each host, which sharding=full lacks: take the "
+                         "strategy quantized without a delay, or sharding=fsdp")  # fmt: skip
+    check_strategy(strategy.model_copy(update={"group_size": None}) if keeps_a_full_shard(strategy) else strategy)
 
 
 def check_strategy(strategy: StrategyConfig) -> None:
@@ -79,9 +88,10 @@ class TrainingConfig(Config):
     pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
     """Each worker's part of the steps, under strategies with rounds. auto: a slower worker skips steps, if a smaller share is
     not possible. equal: all make every step. Lists are as for shares."""
-    sharding: Literal["none", "fsdp"] = "none"
+    sharding: Literal["none", "fsdp", "full"] = "none"
     """fsdp: several processes are one worker, and each holds a part of the model, its gradients and all state. Under ddp these
-    are all processes; under any other strategy, those of a host. Hosts of an elastic run may differ in it."""
+    are all processes; under any other strategy, those of a host. Hosts of an elastic run may differ in it. full: all processes of
+    all hosts share one model, under ddp or a strategy that compresses gradients, such as quantized."""
     own_data: bool = False
     """Each host trains and validates on data of its own, and counts by its number of training samples. false: all hosts must have
     the same data, which they divide."""
@@ -321,11 +331,11 @@ class RunConfig(Config):
         if value.sharding == "none":
             return value
         if value.compile or value.precision == "fp16":
-            raise ValueError("sharding=fsdp works neither with compile=true nor with precision=fp16: remove that")
+            raise ValueError(f"sharding={value.sharding} works neither with compile=true nor with precision=fp16: remove that")
         if getattr(info.data.get("optimizer"), "sharding", None):
-            raise ValueError("sharding=fsdp divides the optimizer's work too: remove optimizer.sharding")
+            raise ValueError(f"sharding={value.sharding} divides the optimizer's work too: remove optimizer.sharding")
         if (strategy := info.data.get("strategy")) is not None:
-            check_strategy(strategy)
+            (check_full_shard if value.sharding == "full" else check_strategy)(strategy)
         return value
 
     @field_validator("recording", "run", "launch")
@@ -353,6 +363,11 @@ class RunConfig(Config):
         return self.training.sharding != "none"
 
     @property
+    def workers_strategy(self) -> StrategyConfig:
+        """The strategy between workers. A full shard is one worker, whose route has the config's strategy instead."""
+        return DDPConfig(buffers=self.strategy.buffers) if self.training.sharding == "full" else self.strategy
+
+    @property
     def has_shards(self) -> bool:
         """Whether FSDP divides the model: inside a worker, or among the workers of a replica group."""
         return self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
@@ -368,7 +383,7 @@ class RunConfig(Config):
         if self.training.epochs is not None:
             raise ConfigError(["training.epochs: only a config's file and its overrides may have it: set training.steps here"])
         with users_mistakes("strategy: "):
-            self.strategy.check_world(world_size)
+            self.workers_strategy.check_world(world_size)
         batch_size, passes = self.training.batch_size, self.training.gradient_accumulation
         multiple = world_size * passes
         if batch_size % multiple:
@@ -391,7 +406,7 @@ class RunConfig(Config):
         return self.training.precision_on(device, may_scale=not self.has_shards)
 
     def build_strategy(self) -> Strategy:
-        strategy = self.strategy.build()
+        strategy = self.workers_strategy.build()
         strategy.context.total_steps = self.training.steps
         return strategy
 

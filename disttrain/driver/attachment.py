@@ -249,6 +249,8 @@ class Attachment(Stepping):
         state["strategy"] = self.strategy.local if without_equal else self.strategy.shared | self.strategy.local
         state["worker"] = self.weights.worker
         state["driver"] = self.own_state()
+        if of_this_process := self.route.process_state():
+            state["process"] = of_this_process
         # deepcopy takes what its memo has for an object's id. So it makes no second copy of a tensor on the GPU.
         host_copies = {id(state["strategy"][name]): zeros for name, zeros in idle_zeros(self.strategy).items()}
         for tensor in tensors_in(state):
@@ -281,6 +283,7 @@ class Attachment(Stepping):
             self.weights.load_optimizer_state(self.optimizer, unmapped(state_dict["optimizer"], self.strategy.x.device))
         if groups_have_changed:
             self.adopt([states])
+        self.route.restore_process_state(state_dict.get("process", {}))
         self.restore_own(driver)
 
 

@@ -25,9 +25,12 @@ class OwnExchange:
     num_bytes: int = 0
     cast_bytes: int = 0
     """The bytes of ``ddp_cast``."""
+    optimizer_bytes: int = 0
+    """What an optimizer has sent over a full shard's mesh. The run's own traffic includes it, and the two counts above do not."""
 
     def times(self, factor: float) -> "OwnExchange":
-        return replace(self, num_bytes=round(self.num_bytes * factor), cast_bytes=round(self.cast_bytes * factor))
+        counts = {name: round(getattr(self, name) * factor) for name in ("num_bytes", "cast_bytes", "optimizer_bytes")}
+        return replace(self, **counts)
 
 
 class ExchangeTimes(NamedTuple):
@@ -43,6 +46,7 @@ class ExchangeTimes(NamedTuple):
 
 def gain_entries(own: OwnExchange, optimizer_bytes: int) -> dict[str, Any]:
     """Returns the comparison of bytes. What the optimizer has sent by itself, it would send under any exchange."""
+    optimizer_bytes += own.optimizer_bytes
     entries: dict[str, Any] = {"optimizer_bytes": optimizer_bytes} if optimizer_bytes else {}
     entries["own_exchange"] = {"name": own.name, "bytes": own.num_bytes + optimizer_bytes, "is_estimate": own.is_estimate}
     return entries
@@ -56,6 +60,7 @@ def advice_entries(strategy: str, sent_bytes: int, own: OwnExchange, times: Exch
     """
     if strategy == "ddp" or times.steps < LEAST_STEPS or sent_bytes <= 0 or not times.sending_seconds:
         return {}
+    sent_bytes = max(1, sent_bytes - own.optimizer_bytes)
     seconds_per_byte = times.sending_seconds / sent_bytes
     noticeable = LEAST_RATIO * times.seconds
     casting_pays = strategy != "ddp_cast" and (own.num_bytes - own.cast_bytes) * seconds_per_byte >= noticeable

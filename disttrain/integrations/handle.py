@@ -29,6 +29,7 @@ class Training:
         self.attached = account.attached
         self.world = account.world
         self.membership = membership or FixedMembership(account)
+        self._has_other_hosts = account.attached.route.own is not None
         self.merged = False
         self.last: dict[str, Any] = {}
         self._summary: dict[str, Any] | None = None
@@ -40,8 +41,8 @@ class Training:
 
     @property
     def has_others(self) -> bool:
-        """Whether this process exchanges with other workers, or may do so."""
-        return self.world.has_others
+        """Whether this process exchanges with other workers, or may do so, or with the other hosts of a full shard."""
+        return self.world.has_others or self._has_other_hosts
 
     def trains(self) -> bool:
         """Returns whether this process trains in the next step."""

@@ -72,9 +72,9 @@ class FixedMembership(Membership):
     def __init__(self, account: Account) -> None:
         self._account = account
         self._attached = account.attached
-        self._has_others = account.world.size > 1
-        self._of_fsdp: OwnExchange | None = None
-        if self._has_others and sharded_parts(self._attached.module):
+        self._of_fsdp = self._attached.route.own
+        self._has_others = account.world.size > 1 or self._of_fsdp is not None
+        if account.world.size > 1 and sharded_parts(self._attached.module):
             from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
 
             self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)

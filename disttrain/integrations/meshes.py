@@ -18,20 +18,19 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
 from disttrain.driver.handshake import handshake_for_attach
-from disttrain.driver.routes.base import GradientRoute
-from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
 from disttrain.driver.sharded.model import own_row
 from disttrain.integrations.fixed_sites import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.integrations.request import Request
 from disttrain.strategies import DDPConfig, StrategyConfig
+from disttrain.strategies.every_step import keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import divide
 from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
 from disttrain.worlds.site_world import SiteWorld
-from disttrain.worlds.traffic import Traffic
 
 A_MESH_FOR_EACH = (
     "shard inside each host, by fully_shard(model, mesh=mesh) with "
@@ -41,10 +40,11 @@ TRAINERS_JOIN = "start a Trainer in each site, with join=LINE"
 
 
 def refuse_one_mesh(config: StrategyConfig, num_processes: int, fix: str) -> None:
-    """Raises a UserError if all processes form one worker, and the strategy needs other workers to exchange with."""
-    if num_processes > 1 and not isinstance(config, DDPConfig):
-        raise UserError(f"the model is sharded over all {num_processes} processes, so they are one worker, and {config.name} has "
-                        f'nobody to exchange with: {fix}. For plain FSDP, take the strategy "ddp"')  # fmt: skip
+    """Raises a UserError if all processes share one model, and the strategy needs one on each host."""
+    if num_processes > 1 and not isinstance(config, DDPConfig) and not keeps_a_full_shard(config):
+        name = f"{config.name} with delay=1" if getattr(config, "delay", 0) else config.name
+        raise UserError(f"the model is sharded over all {num_processes} processes, and {name} needs a model on each host: {fix}. "
+                        'To keep the mesh, take the strategy "quantized", or "ddp" for plain FSDP')  # fmt: skip
 
 
 def refuse_several_models(config: StrategyConfig, is_hybrid: bool = True) -> None:
@@ -111,20 +111,20 @@ def mesh_of(module: nn.Module) -> Any:
 
 
 def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: SiteWorld) -> Account:
-    """Starts a run with one worker, in which FSDP makes all exchanges."""
+    """Starts a run with one worker, whose processes exchange by FSDP's collectives or by a strategy's in their place."""
     *wrappers, optimizer = optimizers
     strategy = DDPConfig(buffers=request.strategy.buffers).build()
-    size = world.site.size
     strategy.context.may_average_gradients = False
     with users_mistakes():
         weights = PlainFSDP.alone(module, strategy, world)
     check_sharded(module, optimizer, request)
     weights.merge_buffers(may_average=False)
-    attached = Attachment(weights, GradientRoute())
+    route = route_for_one_mesh(weights, request.strategy, request.seed, _spans_hosts(world.site))
+    attached = Attachment(weights, route)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if _spans_hosts(world.site):
-        _count_bytes(module, world.traffic)
-    logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
+    if route.own is None:
+        size = world.site.size
+        logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
     return Account(attached, request.strategy.name)
 
 
@@ -134,12 +134,3 @@ def _spans_hosts(site: ShardGroup) -> bool:
     with suppress(UserError):  # a script may have another launcher than torchrun
         is_elsewhere |= not RankInfo.from_environment().one_host
     return site.any(is_elsewhere)
-
-
-def _count_bytes(module: nn.Module, traffic: Traffic) -> None:
-    if has_own_collectives(module):
-        logger.warning("the script has replaced FSDP's collectives, so the bytes between hosts are not counted: for a count, "
-                       "leave FSDP its own")  # fmt: skip
-        return
-    trained: Any = next(p for p in module.parameters() if p.requires_grad)
-    count_exchanges(module, trained.device_mesh, traffic)

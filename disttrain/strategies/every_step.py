@@ -99,6 +99,9 @@ class DDPCast(OnlyAveragesGradients, InGroups):
         return f"{self.groups_text}in {self.config.dtype}" if self.groups_text else ""
 
 
+WeightBits = Literal[4, 2, "exact", "no_copy"]
+
+
 class GradientConfig(StrategyConfig):
     """Base of the configs of strategies that average gradients during backward."""
 
@@ -117,6 +120,10 @@ class InGroupsConfig(GradientConfig):
     step of their own. It needs 10 more bytes for each parameter."""
     delay_after: int = Field(16, ge=1)
     """Under a delay, the first steps that wait for their own mean. With fewer, a high learning rate may do lasting harm."""
+    weight_bits: WeightBits = 4
+    """Only for a model that is sharded over several hosts, each of which then keeps a copy of the weights. 4 or 2: the bits in
+    which each step's change of the weights travels. exact: it is not compressed. no_copy: saves that memory, and sends the
+    weights exactly in every pass."""
 
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size or 1)
@@ -130,6 +137,11 @@ class InGroupsConfig(GradientConfig):
         if self.delay:
             return Delayed(self, inner=type(self).runs(self))
         return super().build()
+
+
+def keeps_a_full_shard(config: StrategyConfig) -> bool:
+    """Returns whether a strategy can serve a model that is sharded over several hosts. Others need a model on each host."""
+    return isinstance(config, InGroupsConfig) and not config.delay
 
 
 @strategies.register
@@ -153,6 +165,8 @@ class DDPCastConfig(InGroupsConfig):
     dtype: Literal["bf16", "fp16"] = "bf16"
     """The format of the gradients that are sent. Sums are in fp32. fp16 is three bits more precise, but values beyond 65,504
     overflow, and the step is non-finite: it changes nothing."""
+    weight_bits: WeightBits = "exact"
+    """As under quantized, for a model that is sharded over several hosts."""
 
     def needs(self) -> Iterator[Need]:
         yield Need(Capability.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "take compressed")

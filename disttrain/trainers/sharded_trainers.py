@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import nn
 
 from disttrain.core.dtensors import sharded_parts
 from disttrain.core.log import logger
@@ -17,10 +18,20 @@ from disttrain.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
 from disttrain.optim import OptimizerConfig
 from disttrain.optim.several import members_of
 from disttrain.strategies import StrategyConfig
+from disttrain.strategies.every_step import keeps_a_full_shard
+from disttrain.trainers import worker_files
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rendezvous import first_rank_here, prepare_gloo
 from disttrain.worlds.process.sharding import hybrid_mesh
 from disttrain.worlds.same_start import logs_for_host
+
+
+def shards_its_model(trainer: Any) -> bool:
+    """Returns whether a Trainer of transformers or Lightning is going to train a model that FSDP2 shards."""
+    if type(getattr(trainer, "strategy", None)).__name__ == "ModelParallelStrategy":
+        return True
+    model = getattr(trainer, "model", None)
+    return bool(getattr(trainer, "is_fsdp_enabled", False) or (isinstance(model, nn.Module) and sharded_parts(model)))
 
 
 def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
@@ -35,7 +46,7 @@ def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContex
     return wrapped(accelerator, "prepare", prepare_and_build)
 
 
-def mesh_inside_hosts(device_type: str) -> Any:
+def mesh_inside_hosts(device_type: str, reason: str) -> Any:
     """Returns a hybrid mesh that shards inside each host; None if there is one host. All processes must call it."""
     prepare_gloo()
     everybody = TorchWorld()
@@ -46,14 +57,32 @@ def mesh_inside_hosts(device_type: str) -> Any:
     size = everybody.hosts.group_size
     if logs_for_host(everybody):
         processes = "1 process" if size == 1 else f"{size} processes"
-        logger.info(f"the model is sharded over {processes} inside a host, and not over all hosts")
+        logger.info(f"the model is sharded over {processes} inside a host, and not over all hosts, because {reason}. So each "
+                    f"process needs {everybody.size // size} times the memory for weights, gradients and the optimizer's "
+                    "state")  # fmt: skip
     mesh = hybrid_mesh(torch.device(device_type), size)
     replacing_meshes.append(mesh)
     return mesh
 
 
+def why_inside_hosts(config: StrategyConfig, resumed_file: str | None) -> str:
+    """Returns why each host needs a model of its own; empty if the model stays sharded over all. All processes must call it.
+
+    ``resumed_file`` is this process's file in the checkpoint from which the Trainer resumes, if there is one.
+    """
+    if not keeps_a_full_shard(config):
+        return f"{config.name} with these settings needs a model on each host"
+    if resumed_file is None:
+        return ""
+    prepare_gloo()
+    everybody = TorchWorld().exchange_metadata({"had_replicas": worker_files.is_of_a_replica(resumed_file)})
+    if any(each["had_replicas"] for each in everybody):
+        return "the checkpoint's run was (to change that, delete the checkpoint's files exchange_*.pt)"
+    return ""
+
+
 @contextmanager
-def sharding_inside_hosts(accelerator: Any, config: StrategyConfig) -> Iterator[None]:
+def sharding_inside_hosts(accelerator: Any, config: StrategyConfig, reason: str) -> Iterator[None]:
     """Context in which Accelerate shards a model inside each host, by a hybrid mesh, unless it has been given a mesh.
 
     All processes must enter it. Raises a UserError if they are on one host, where the strategy has nobody to exchange with.
@@ -63,7 +92,7 @@ def sharding_inside_hosts(accelerator: Any, config: StrategyConfig) -> Iterator[
         return
     from torch.distributed import fsdp  # takes a second
 
-    mesh = mesh_inside_hosts(accelerator.device.type)
+    mesh = mesh_inside_hosts(accelerator.device.type, reason)
     if mesh is None:
         refuse_one_mesh(config, dist.get_world_size(), f"start it on several hosts, or {TRAINERS_JOIN}")
     with wrapped(

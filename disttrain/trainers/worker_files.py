@@ -64,7 +64,12 @@ def read(path: str, step: int) -> Saved:
     return Saved(first.state | own | {"strategy": first.state["strategy"] | own["strategy"]}, saved.accounts)
 
 
-def _read(path: str, step: int) -> Saved:
+def is_of_a_replica(path: str) -> bool:
+    """Returns whether a sharded Trainer has written a file while each host had a model. Only then has it an arrangement."""
+    return "arrangement" in _read(path, None).state.get("driver", {})
+
+
+def _read(path: str, step: int | None) -> Saved:
     try:
         files, place = url_to_fs(path)
         if not files.exists(place):
@@ -75,7 +80,7 @@ def _read(path: str, step: int) -> Saved:
             with files.open(place, "rb") as file:
                 state = dict(torch.load(file, map_location="cpu", weights_only=True))
         accounts = state.pop(ACCOUNTS, {})
-        if accounts.get("step", step) != step:
+        if step is not None and accounts.get("step", step) != step:
             return Saved(missing=f"{path} is of step {accounts['step']}")
         return Saved(state, accounts)
     except Exception as error:  # torch.load has no error of its own

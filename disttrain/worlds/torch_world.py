@@ -370,11 +370,7 @@ class TorchLane(TorchWorld, Lane):
                 interval[KIND] = result.numel()
                 return result
 
-        return send() if self.is_inside else self._send_as_a_job(send)
-
-    def _send_as_a_job(self, send: Callable[[], Tensor]) -> Tensor:
-        result: Tensor = self.start(send).take()
-        return result
+        return send() if self.is_inside else self.run(send)
 
     def _job_name(self) -> str:
         return f" in {self._running}"
@@ -398,17 +394,16 @@ class NcclLane(TorchLane):
         """The shared group. The first lane that needs it connects it, so all members must come here together."""
         return shared_group(FOR_LANES, dist.get_process_group_ranks(self._for_cpu), self.timeout, self.device)
 
-    def _send_as_a_job(self, send: Callable[[], Tensor]) -> Tensor:
-        """Sends on the caller's stream, which would wait anyway.
+    def run(self, job: Callable[[], Any]) -> Any:
+        """Runs a job on the caller's stream, which would wait anyway.
 
         A result from another stream could be reused only once the GPU has passed it. The host runs far ahead of a slow link, so
         it would reserve memory for all messages of a step.
         """
-        in_flight = InFlight(self.traffic, send, debug=self.debug)
+        in_flight = InFlight(self.traffic, job, debug=self.debug)
         with in_flight.waiting(self.device):
             self._run(in_flight)
-        result: Tensor = in_flight.result()
-        return result
+        return in_flight.result()
 
 
 def runs_at_once(lane: TorchLane) -> bool:

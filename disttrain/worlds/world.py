@@ -416,6 +416,10 @@ class Lane(World):
             arguments: passed to ``job``. Nobody may write to their tensors until the result is taken.
         """
 
+    def run(self, job: Callable[[], Any]) -> Any:
+        """Runs a job after the earlier ones, and returns its result. With nccl, it runs on the caller's stream."""
+        return self.start(job).take()
+
     def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """Like :meth:`start`, for a job that needs nothing of the one before. A GPU may code one while it sends the other.
 

@@ -75,6 +75,8 @@ def train(
     if elastic:
         with users_mistakes("--elastic: strategy: "):
             loaded.config.strategy.check_elastic()
+        if loaded.config.training.sharding == "full":
+            raise UserError("training.sharding=full divides one model among fixed hosts: with --elastic, set it to fsdp")
     with claimed_folder(loaded) as folder:
         command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
         if elastic:

@@ -43,12 +43,12 @@ class Tiling(MessagePlan):
 
     def __init__(self, layout: Layout, whole: Layout, num_parts: int, num_servers: int, bits: int) -> None:
         num_owners = num_parts * num_servers
-        columns = {unit.name: _columns_of(unit.shape) for unit in whole.units}
+        columns = {unit.name: columns_of(unit.shape) for unit in whole.units}
         matrices = [unit for unit in layout.units if unit.numel and columns[unit.name]]
         small = [Segment(unit, 0, unit.numel) for unit in layout.units if not columns[unit.name]]
         size = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
         messages: list[list[Stack]] = []
-        for segments in _divided(matrices, columns, size):
+        for segments in divided(matrices, columns, message_sizes(sum(unit.numel for unit in matrices), size), size):
             stack, ends = _in_tiles(segments, columns, num_owners, bits)
             small += ends
             if stack.segments:
@@ -70,7 +70,7 @@ def message_entries(numel: int, num_parts: int, num_servers: int, is_sharded: bo
     return min(most, max(least, wanted))
 
 
-def _columns_of(shape: tuple[int, ...]) -> int:
+def columns_of(shape: tuple[int, ...]) -> int:
     """Returns the length of a parameter's rows; 0 if it is too small or too thin to have scales."""
     if not columns_for(shape):
         return 0
@@ -85,9 +85,12 @@ def message_sizes(entries: int, most: int) -> list[int]:
     return [first] + [FIRST_DIVISOR * first] * num_later
 
 
-def _divided(units: Sequence[Unit], columns: Mapping[str, int], most: int) -> Iterator[list[Segment]]:
-    """Yields each message's segments. It begins with the last parameter, as backward does, and cuts matrices between bands."""
-    sizes = iter(message_sizes(sum(unit.numel for unit in units), most))
+def divided(units: Sequence[Unit], columns: Mapping[str, int], wanted: Sequence[int], most: int) -> Iterator[list[Segment]]:
+    """Yields the segments of messages with about the ``wanted`` sizes, none of which is above ``most``.
+
+    It begins with the last parameter, as backward does, and cuts matrices between bands.
+    """
+    sizes = iter(wanted)
     message: list[Segment] = []
     room = next(sizes)
     for unit in reversed(units):

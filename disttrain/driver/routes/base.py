@@ -7,6 +7,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.driver.balance.balancer import Balancer
+from disttrain.driver.gain import OwnExchange
 from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.step_counts import StepCounts
@@ -39,6 +40,9 @@ class GradientRoute:
     :meth:`before_step`, :meth:`exchange` if :attr:`ends_in_the_step`, :meth:`check_the_step`, the optimizer, :meth:`after_step`
     and :meth:`prepare`. All of these run in the loop's thread.
     """
+
+    own: OwnExchange | None = None
+    """The bytes of the library's own collectives, if the route counts those that it replaces."""
 
     def follow(self, loop: TrainingLoop) -> None:
         """Begins to serve a driver, which has its optimizer now."""
@@ -100,3 +104,10 @@ class GradientRoute:
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Restores :meth:`state`, after the strategy's."""
+
+    def process_state(self) -> dict[str, Tensor]:
+        """Returns what each process of a sharded worker must save for itself."""
+        return {}
+
+    def restore_process_state(self, saved: dict[str, Tensor]) -> None:
+        """Restores :meth:`process_state`, of this process or of another run's."""

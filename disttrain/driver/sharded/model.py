@@ -30,7 +30,7 @@ class ShardedModel:
     """The parameters of a sharded module. All processes must call :meth:`read`, :meth:`write` and :meth:`one_by_one` alike.
 
     Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``. In a
-    hybrid mesh, the site is one row.
+    hybrid mesh, the site is one row. The shards must lie on the mesh's device, unless FSDP ``may_offload`` them.
 
     Attributes:
         holders: the processes that hold the shards. Its ``collect`` gathers tensors onto their owners, and ``spread`` scatters.
@@ -38,7 +38,7 @@ class ShardedModel:
         after_writing: is called whenever this class has changed the parameters' shards.
     """
 
-    def __init__(self, module: nn.Module, site: ShardGroup) -> None:
+    def __init__(self, module: nn.Module, site: ShardGroup, may_offload: bool = False) -> None:
         self._module = module
         self.after_writing: Callable[[], None] = lambda: None
         self.reshard()
@@ -47,7 +47,7 @@ class ShardedModel:
         self.frozen = {name: p for name, p in self.parameters.items() if not p.requires_grad}
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
-            _check(name, parameter, site.ranks)
+            _check(name, parameter, site.ranks, may_offload)
         reduce_unused_parameters(module)
         free_autocast_copies(module)
         first = next(iter(self.trained.values()))
@@ -140,7 +140,7 @@ def own_row(mesh: Any) -> list[int]:
     return ranks
 
 
-def _check(name: str, parameter: Any, ranks: list[int]) -> None:
+def _check(name: str, parameter: Any, ranks: list[int], may_offload: bool) -> None:
     if not is_sharded(parameter):
         raise ValueError(f"{name} is trained and not sharded, so nobody averages its gradients: call fully_shard with the whole "
                          "model too, and let it ignore only frozen parameters")  # fmt: skip
@@ -148,7 +148,7 @@ def _check(name: str, parameter: Any, ranks: list[int]) -> None:
     is_plainly_sharded = type(sharding).__name__ == "Shard" and all(placement.is_replicate() for placement in replicas)
     if not is_plainly_sharded or own_row(parameter.device_mesh) != ranks:
         raise ValueError(f"{name} is not sharded over all {len(ranks)} processes in their order: call fully_shard without a mesh")
-    if parameter.device.type != parameter.device_mesh.device_type:
+    if parameter.device.type not in (parameter.device_mesh.device_type, *(["cpu"] if may_offload else [])):
         raise ValueError(f"{name} is on {parameter.device}, and its mesh on {parameter.device_mesh.device_type}: give the model "
                          "its weights before attach(), and leave out FSDP's offload_policy")  # fmt: skip
 

@@ -4,14 +4,11 @@ A route takes the place of a collective whose meaning depends on the program's s
 all of these. So in the first pass, this file notes how FSDP calls its function ``foreach_reduce`` for each block, and keeps a
 small piece of a real gradient. Before the first update, it calls that function twice more with the piece, on a stand-in for the
 parameter: once with FSDP's own all-reduce, and once as in the run, followed by the route's uncompressed mean.
-
-The piece ends with *marks*, which show each process's weight in the result: entry i of each shard is zero except in process i.
-They make the proof valid for a gradient of zeros too, and tell what differs.
+`../routes/proofs.py` makes the piece, and compares the results.
 """
 
 import copy
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
@@ -25,11 +22,10 @@ from torch import Tensor
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.routes.proofs import difference_of, marked_piece, sample_of
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
 
-REAL_ENTRIES = 32
-"""The entries of a real gradient in each process's shard of the piece."""
 FSDP = "torch.distributed.fsdp._fully_shard"
 DIFFERS = (
     "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {block}: {what}. No weight has been "
@@ -95,8 +91,7 @@ class ReductionProof:
     ) -> Any:
         group = self.switch.groups[number]
         if number not in self._calls and self.switch.are_apart and group.all_reduce_grads:
-            flat = gradients[0].detach().reshape(-1)
-            entries = flat[:: max(1, len(flat) // (REAL_ENTRIES * self._shards))][: REAL_ENTRIES * self._shards].clone()
+            entries = sample_of(gradients[0], self._shards)
             own = partial(_without_state, group)
             kept = {name: own(value) for name, value in options.items()}
             self._calls[number] = _Call(group, reduce, list(map(own, rest)), kept, entries, group._all_reduce_hook)
@@ -169,15 +164,9 @@ class ReductionProof:
         return difference or ("another process has found a difference in its shard" if differs else "")
 
     def _piece(self, entries: Tensor) -> Tensor:
-        """Returns a gradient with a row for each shard: real entries, of which the largest is 1, and then the marks."""
         mesh = self.switch.mesh
-        piece = entries.new_zeros(self._shards, REAL_ENTRIES + mesh.size(), dtype=torch.float64)
-        real = entries.double().nan_to_num(0.0, 0.0, 0.0)
-        real = torch.cat([real, real.new_zeros(REAL_ENTRIES * self._shards - len(real))])
-        piece[:, :REAL_ENTRIES] = real.view(-1, self._shards).T / real.abs().max().clamp(min=1e-300)
         host, shard = mesh.get_coordinate()
-        piece[:, REAL_ENTRIES + host * self._shards + shard] = torch.arange(1, self._shards + 1, device=entries.device)
-        return piece.to(entries.dtype)
+        return marked_piece(entries, self._shards, host * self._shards + shard, mesh.size())
 
     def _reduced(self, call: _Call, piece: Tensor, by_fsdp: bool) -> Tensor:
         """Returns this process's shard of what FSDP makes of ``piece``: with its own all-reduce, or as in the run."""
@@ -216,28 +205,3 @@ def _stand_in(parameter: Any, entries: int) -> Any:
     stand_in.sharded_param = SimpleNamespace(grad=None)
     stand_in.to_sharded_dtensor = lambda gradient: gradient
     return stand_in
-
-
-def difference_of(ours: Tensor, theirs: Tensor, rounding: float, shards: int) -> str:
-    """Says how two results for one shard of the piece differ; empty if only by ``rounding``, the spacing of floats at 1."""
-    our_values = ours.double().tolist()
-    their_values = theirs.double().tolist()
-    if _agree(our_values, their_values, rounding):
-        return ""
-    our_marks = our_values[REAL_ENTRIES:]
-    their_marks = their_values[REAL_ENTRIES:]
-    absent = [process for process, mark in enumerate(our_marks) if not mark and their_marks[process]]
-    if absent:
-        return f"it lacks the gradients of host {absent[0] // shards}"
-    factor = sum(our_marks) / sum(their_marks) if sum(their_marks) else math.inf
-    if math.isfinite(factor) and _agree([value / factor for value in our_values], their_values, rounding):
-        return f"it gives {factor:.3g} times as much"
-    return "it gives other values, as if shards were swapped"
-
-
-def _agree(ours: Sequence[float], theirs: Sequence[float], rounding: float) -> bool:
-    """A mark is the sum of one term, and is rounded a few times. A real entry is a sum over all processes, in any order."""
-    marks = theirs[REAL_ENTRIES:]
-    of_sums = rounding * (2 + math.sqrt(len(marks))) * sum(map(abs, marks))
-    tolerances = [of_sums] * REAL_ENTRIES + [4 * rounding * abs(mark) for mark in marks]
-    return all(abs(one - other) <= tolerance for one, other, tolerance in zip(ours, theirs, tolerances, strict=True))

@@ -55,7 +55,7 @@ class ShardedWeights(ModelWeights):
     @classmethod
     def alone(cls, module: nn.Module, strategy: Strategy, world: SiteWorld) -> Self:
         """Begins a strategy that has nothing to exchange. It gets an empty vector, with the shards' dtype and device."""
-        model = ShardedModel(module, world.site)
+        model = ShardedModel(module, world.site, may_offload=True)
         strategy.begin(model.like.view(1, 0), lay_out(list(model.trained.items())), world)
         return cls(module, strategy, model, world)
 

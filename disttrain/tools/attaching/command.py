@@ -32,7 +32,7 @@ def _run(command: Sequence[str], overrides: tuple[str, ...], join: str | None, n
     secrets = _secrets_of(join, name)
     strategy = checked_strategy(overrides, joins=join is not None)
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        chosen = strategy if names_a_strategy(overrides) or join else "auto for a Trainer, and quantized for any other loop"
+        chosen = strategy if names_a_strategy(overrides) or join else "quantized, or auto for a Trainer with a whole model"
         logger.info(f"the command will get the strategy {chosen}")
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
         instructions = Instructions("attach", folder, overrides, joins=join is not None, site_name=name)

@@ -7,4 +7,4 @@ from disttrain.tools.programs.trial import ProgramTrial
 
 class InProfiledProgram(InProgram):
     def __init__(self, instructions: Instructions) -> None:
-        super().__init__(ProgramTrial(instructions.results, instructions.ended, instructions.shards_inside_hosts))
+        super().__init__(ProgramTrial(instructions.results, instructions.ended))

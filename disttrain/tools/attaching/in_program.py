@@ -7,6 +7,7 @@ from weakref import WeakSet
 
 from disttrain.core.errors import UserError
 from disttrain.integrations.unwrapping import SHARDED
+from disttrain.strategies import QuantizedConfig, StrategyConfig
 from disttrain.tools.attaching.checking import names_a_strategy
 from disttrain.tools.attaching.instructions import Instructions
 from disttrain.tools.attaching.layers import layers_of
@@ -73,10 +74,17 @@ class InAttachedProgram(InProgram):
             if trainer not in self._trainers:
                 refuse_absent_processes(self._task)
                 line, name = self._instructions.join_line(), self._instructions.site_name
-                attach(trainer, self._layers.optimizer, self._layers.strategy, join=line, site_name=name)
+                attach(trainer, self._layers.optimizer, self._strategy_for(trainer), join=line, site_name=name)
                 self._trainers.add(trainer)
                 self._leave_a_receipt()
             return original(trainer, *args, **kwargs)
+
+    def _strategy_for(self, trainer: Any) -> StrategyConfig:
+        """Returns the user's strategy, or the default. ``auto`` needs a model on each host, which a sharded Trainer lacks."""
+        from disttrain.trainers.sharded_trainers import shards_its_model
+
+        is_given = names_a_strategy(self._instructions.overrides) or self._instructions.joins
+        return self._layers.strategy if is_given or not shards_its_model(trainer) else QuantizedConfig()
 
     def _refusal_of_loops(self) -> str:
         if self._instructions.joins:

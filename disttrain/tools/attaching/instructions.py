@@ -26,8 +26,6 @@ class Instructions:
     overrides: tuple[str, ...] = ()
     joins: bool = False
     site_name: str | None = None
-    shards_inside_hosts: bool = False
-    """Whether a trial shards the model as ``attach`` would."""
 
     @classmethod
     def from_text(cls, text: str) -> Self:

@@ -41,7 +41,7 @@ STEPS_NEEDED = "A trial needs 12 steps, and 64 for all of its turns"
 
 
 class CommandsEnd(NamedTuple):
-    """How one start of the command has ended."""
+    """How the command has ended."""
 
     results: dict[str, Any] | None
     """None if no process on this host has built a model."""
@@ -75,18 +75,13 @@ def profile(words: Sequence[str], as_json: bool) -> int:
 def _profile(command: Sequence[str], words: Sequence[str], as_json: bool) -> int:
     if (launcher := os.path.basename(command[0])) in BY_A_DAEMON and not is_unguarded():
         raise UserError(OUT_OF_REACH.format(launcher))
-    first = _try(command, shards_inside_hosts=False)
-    if first.has_failed:
-        logger.error(f"{first.cause} before the trial was over. {WHERE_TO_LOOK}")
-        return USERS_MISTAKE if first.code == USERS_MISTAKE else FAILED
-    _refuse_too_few_turns(first)
-    assert first.results is not None
-    last, setting = first, first.results["setting"]
-    if first.reason == "finished" and setting["hosts"] > 1 and not setting["takes_strategies"]:
-        logger.info("the command starts once more, with the model sharded inside each host, as `disttrain attach` would do it")
-        last = _try(command, shards_inside_hosts=True)
+    end = _try(command)
+    if end.has_failed:
+        logger.error(f"{end.cause} before the trial was over. {WHERE_TO_LOOK}")
+        return USERS_MISTAKE if end.code == USERS_MISTAKE else FAILED
+    _refuse_too_few_turns(end)
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        _print(first, last, words, as_json)
+        _print(end, words, as_json)
     return DONE
 
 
@@ -102,23 +97,22 @@ def _refuse_too_few_turns(end: CommandsEnd) -> None:
     raise UserError(f"the program has ended too early. {STEPS_NEEDED}: let it train that long")
 
 
-def _print(first: CommandsEnd, last: CommandsEnd, words: Sequence[str], as_json: bool) -> None:
-    assert first.results is not None
-    if refusal := (last.results or {}).get("refusal"):
+def _print(end: CommandsEnd, words: Sequence[str], as_json: bool) -> None:
+    assert end.results is not None
+    if refusal := end.results.get("refusal"):
         logger.warning(f"no strategy could be timed: {refusal}")
-    if last.interruption:
-        logger.warning(f"the trial was ended early, because {last.interruption}")
-    cut_short = "" if last.reason == "finished" else last.cause
-    findings = findings_of(first.results, None if last is first else last.results, cut_short)
+    if end.interruption:
+        logger.warning(f"the trial was ended early, because {end.interruption}")
+    findings = findings_of(end.results, cut_short="" if end.reason == "finished" else end.cause)
     if as_json:
         write_line(json.dumps(asdict(findings)))
     else:
         write_line("\n".join(["", *block_lines(findings), "", *advice_lines(findings, words)]))
 
 
-def _try(command: Sequence[str], shards_inside_hosts: bool) -> CommandsEnd:
+def _try(command: Sequence[str]) -> CommandsEnd:
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
-        instructions = Instructions("profile", folder, shards_inside_hosts=shards_inside_hosts)
+        instructions = Instructions("profile", folder)
         end = run_guarded(command, instructions)
         results = json.loads(instructions.results.read_text()) if instructions.results.exists() else None
         reason = instructions.ended.read_text() if instructions.ended.exists() else ""

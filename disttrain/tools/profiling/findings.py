@@ -13,7 +13,6 @@ from typing import Any, Literal
 NEEDED = {"own", "none"}
 """The exchanges without which nothing can be concluded."""
 SETTINGS = {
-    "exact": "",
     "16 bits": "strategy.name=ddp_cast",
     "4 bits": "strategy.name=quantized",
     "2 bits": "strategy.name=quantized strategy.bits=2",
@@ -77,14 +76,12 @@ class _Turn:
         return self.steps[1:]  # the first has the switch
 
 
-def findings_of(results: Mapping[str, Any], inside_hosts: Mapping[str, Any] | None, cut_short: str) -> Findings:
-    """``inside_hosts`` are the results of a second start, in which a model was sharded inside each host."""
-    turns = _turns_of(results, {})
+def findings_of(results: Mapping[str, Any], cut_short: str) -> Findings:
+    turns = _turns_of(results)
     steps = [step for turn in turns for step in turn.steps]
     has_loader = any(worker["in_loaders"] for step in steps for worker in step)
     between = fmean(_most(step, "between_steps") for step in steps)
     input_seconds = fmean(_most(step, "in_loaders") for step in steps) if has_loader else between
-    turns += _turns_of(inside_hosts or {"turns": []}, {"own": "exact"})
     by_name = {name: [each for each in turns if each.exchange == name] for name in ("own", *SETTINGS, "none")}
     exchanges = {name: _timed(its_turns, between) for name, its_turns in by_name.items() if its_turns}
     limits = [step for turn in by_name["none"] for step in turn.timed]
@@ -114,12 +111,12 @@ def findings_of(results: Mapping[str, Any], inside_hosts: Mapping[str, Any] | No
     )
 
 
-def _turns_of(results: Mapping[str, Any], renamed: Mapping[str, str]) -> list[_Turn]:
+def _turns_of(results: Mapping[str, Any]) -> list[_Turn]:
     turns = []
     for turn in results["turns"]:
         steps: list[Step] = list(zip(*(worker["steps"] for worker in turn["workers"]), strict=True))
         peaks = [worker["peak_bytes"] for worker in turn["workers"]]
-        turns.append(_Turn(renamed.get(turn["exchange"], turn["exchange"]), steps, None if None in peaks else max(peaks)))
+        turns.append(_Turn(turn["exchange"], steps, None if None in peaks else max(peaks)))
     return turns
 
 
@@ -191,7 +188,7 @@ def _cause(parts: Mapping[str, float], in_a_sending_optimizer: float) -> Cause:
 
 def _advised(exchanges: Mapping[str, TimedExchange]) -> str | None:
     enough = (1 - LEAST_SHARE) * exchanges["own"].step_seconds
-    seconds = {name: each.step_seconds for name, each in exchanges.items() if SETTINGS.get(name) and each.step_seconds <= enough}
+    seconds = {name: each.step_seconds for name, each in exchanges.items() if name in SETTINGS and each.step_seconds <= enough}
     return next((name for name, each in seconds.items() if each <= AS_GOOD * min(seconds.values())), None)
 
 

@@ -12,7 +12,6 @@ WIDTH = 100
 RULE = "-" * WIDTH
 LABELS = {
     "own": "the program's own",
-    "exact": "exact, sharded inside hosts",
     "16 bits": "16 bits (ddp_cast)",
     "4 bits": "4 bits (quantized)",
     "2 bits": "2 bits (quantized)",
@@ -123,7 +122,7 @@ def _advice_for_the_network(findings: Findings) -> str:
     if findings.cut_short:
         return "Let the program train for 64 steps, so that all exchanges are timed:"
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
-        return "No strategy replaces what FSDP sends inside a mesh. If memory allows, take DDP, and look again:"
+        return "No strategy was timed, because the model is sharded inside one host. If memory allows, take DDP, and look again:"
     switch = "set_requires_all_reduce(False)" if findings.setting["is_sharded"] else "no_sync()"
     return (f"Fewer bits gain too little here, because coding them takes time too. Accumulate gradients over more passes, with "
             f"{switch} in all but the last, and look again:")  # fmt: skip

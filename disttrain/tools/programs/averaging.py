@@ -22,6 +22,8 @@ from disttrain.core.following_defaults import notices_of
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.driver.ddp.switches import own_hook_of
+from disttrain.driver.full_shard.blocks import has_replicas
+from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
 from disttrain.driver.gain import OwnExchange
 from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
 from disttrain.driver.stepping import followed
@@ -34,12 +36,14 @@ from disttrain.integrations.comm_hook import (
 )
 from disttrain.strategies import DDPConfig, QuantizedConfig, StrategyConfig
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.programs.closing_lines import LoopClock, ModelAccount, closing_lines
 from disttrain.tools.programs.own_hooks import ReplacedHook, only_averages as only_averages
 from disttrain.tools.programs.presence import refuse_other_tasks
-from disttrain.tools.programs.sharded_hook import has_replicas, hook_into_shards, start_replicas_alike
+from disttrain.tools.programs.sharded_hook import has_a_plain_hybrid_mesh, hook_into_shards, start_replicas_alike
 from disttrain.tools.programs.step_watch import StepWatch
 from disttrain.tools.programs.watch import Guest, LatestScale, OwnHook
+from disttrain.worlds.traffic import Traffic
 
 STEPS_TO_NOTICE = 5
 """An optimizer's step before which its gradients must have passed the strategy. Programs also step to set an optimizer up."""
@@ -108,10 +112,6 @@ class Averaging(Guest):
         self._closing_process: int | None = None  # the one that is yet to print the closing lines
 
     @property
-    def shards_inside_hosts(self) -> bool:
-        return self._replaces_the_exchange
-
-    @property
     def _replaces_the_exchange(self) -> bool:
         return needs_no_optimizer(self._config) and not isinstance(self._config, DDPConfig) and not self._refusal
 
@@ -169,12 +169,26 @@ class Averaging(Guest):
         if not self._replaces_the_exchange or dist.get_world_size() == 1:
             self._leave_alone("the model keeps FSDP's own exchange")
             return
-        if has_replicas(module):
+        if not has_replicas(module):
+            self._serve_a_full_shard(module)
+            return
+        if has_a_plain_hybrid_mesh(module):
             start_replicas_alike(module)
         strategy = hook_into_shards(module, self._config, self._undo)
         own = count_unattached_bytes(module, self._undo)
         assert own is not None
         self._begin(strategy, self._open_account(module, own))
+
+    def _serve_a_full_shard(self, module: nn.Module) -> None:
+        assert isinstance(self._config, InGroupsConfig)
+        route = route_for_a_full_shard(module, self._config, Traffic())
+        if route is None:
+            self._leave_alone(ON_ONE_HOST.format(name=self._config.name))
+            return
+        route.follow_the_scale(self._loss_scale)
+        self._open_account(module, route.own).follow(route.traffic)
+        self._announce(route.description, "error feedback" if route.keeps_errors else "")
+        route.serve_other_models()
 
     def _refuse_loops(self) -> None:
         if self._refusal:
@@ -194,13 +208,18 @@ class Averaging(Guest):
     def _begin(self, strategy: Strategy, account: ModelAccount) -> None:
         follow_the_scale(strategy, self._loss_scale)
         account.follow(strategy.world.traffic)
+        state_bytes = sum(each.nbytes for each in strategy.local.values())
+        self._announce(strategy.description, f"{readable_bytes(state_bytes)} of error feedback" if state_bytes else "")
+
+    def _announce(self, description: str, state: str) -> None:
+        """``state`` says what the strategy keeps, and is empty if it keeps nothing."""
         name = self._config.name
-        default = "" if self._is_chosen else ", the default without a Trainer,"
-        _tell(f"{name}{default} averages the model's gradients. {strategy.description}".rstrip())
-        if state_bytes := sum(each.nbytes for each in strategy.local.values()):
-            _tell(f"note: {name} keeps {readable_bytes(state_bytes)} of error feedback in each process, which the program "
-                  "does not save. It begins empty after a restart: what was not yet sent of the last gradients is lost, and the "
-                  "run does not repeat bitwise. quantized with 4 bits has no state")  # fmt: skip
+        default = "" if self._is_chosen else ", the default for this program,"
+        _tell(f"{name}{default} averages the model's gradients. {description}".rstrip())
+        if state:
+            _tell(f"note: {name} keeps {state} in each process, which the program does not save. It begins empty after a "
+                  "restart: what was not yet sent of the last gradients is lost, and the run does not repeat bitwise. quantized "
+                  "with 4 bits has no state")  # fmt: skip
         if not self._has_announced:
             self._has_announced = True
             for notice in notices_of(self._config, "strategy"):

@@ -107,4 +107,5 @@ def _sum_of(exchanges: Sequence[OwnExchange]) -> OwnExchange:
         is_estimate=any(each.is_estimate for each in exchanges),
         num_bytes=sum(each.num_bytes for each in exchanges),
         cast_bytes=sum(each.cast_bytes for each in exchanges),
+        optimizer_bytes=sum(each.optimizer_bytes for each in exchanges),
     )

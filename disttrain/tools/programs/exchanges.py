@@ -19,14 +19,18 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.dtensors import reshard
+from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced
+from disttrain.driver.full_shard.blocks import has_replicas
+from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.driver.sharded import unused
-from disttrain.integrations.comm_hook import CommHookState, comm_hook
-from disttrain.strategies import StrategyConfig
-from disttrain.strategies.base import Strategy
-from disttrain.tools.programs.sharded_hook import has_replicas, hook_into_shards
+from disttrain.integrations.comm_hook import CommHookState, LossScale, comm_hook, follow_the_scale
+from disttrain.strategies.every_step import InGroupsConfig
+from disttrain.tools.programs.sharded_hook import hook_into_shards
 from disttrain.tools.programs.watch import OwnHook
+from disttrain.worlds.hosts import Hosts
+from disttrain.worlds.traffic import Traffic
 
 Pause = Callable[[], AbstractContextManager[None]]
 
@@ -46,8 +50,7 @@ class Switchable(ABC):
         self.trained = [each for each in module.parameters() if each.requires_grad]
         self.device = self.trained[0].device
 
-    @property
-    def takes_strategies(self) -> bool:
+    def takes_strategies(self, hosts: Hosts) -> bool:
         return True
 
     @abstractmethod
@@ -55,7 +58,7 @@ class Switchable(ABC):
         """Makes each collective of the program's own exchange inside ``pause()``, until ``undo`` is closed."""
 
     @abstractmethod
-    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
+    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         """Lets a strategy average the gradients until ``undo`` is closed. All processes must call it, outside backward."""
 
     def _note_an_exchange(self, *_: Tensor) -> None:
@@ -95,12 +98,12 @@ class SwitchableDDP(Switchable):
 
         undo.enter_context(replaced(DistributedDataParallel, "_sync_buffers", sync_buffers))
 
-    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
+    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         if repr(config) not in self._states:
             self._states[repr(config)] = CommHookState(self.module, config)
         state = self._states[repr(config)]
         undo.enter_context(replaced(self, "hook", OwnHook(state, comm_hook)))
-        return state.strategy
+        follow_the_scale(state.strategy, loss_scale)
 
     def __reduce__(self) -> Any:
         """Lets the DDP module be copied, as in ``DDPRoute``."""
@@ -109,13 +112,12 @@ class SwitchableDDP(Switchable):
 
 class SwitchableFSDP(Switchable):
     def __init__(self, module: nn.Module, on_exchange: Callable[[Switchable], None]) -> None:
-        self._has_replicas = has_replicas(module)
+        reshard(module)
         super().__init__(module, on_exchange)
         after_each_gradient(self.trained, self._note_an_exchange, ExitStack())
 
-    @property
-    def takes_strategies(self) -> bool:
-        return self._has_replicas
+    def takes_strategies(self, hosts: Hosts) -> bool:
+        return has_replicas(self.module) or hosts.are_several
 
     def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
         """Also pauses for the all-gathers of other sharded models, such as a frozen reference."""
@@ -124,9 +126,17 @@ class SwitchableFSDP(Switchable):
         for module in (_fsdp_collectives, unused):  # a strategy's turn leaves the second one's small all-reduce in every pass
             undo.enter_context(replaced(module, "dist", _UntimedCollectives(vars(module)["dist"], pause)))
 
-    def exchange_by(self, config: StrategyConfig, undo: ExitStack) -> Strategy:
+    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         reshard(self.module)
-        return hook_into_shards(self.module, config, undo)
+        if has_replicas(self.module):
+            follow_the_scale(hook_into_shards(self.module, config, undo), loss_scale)
+            return
+        route = route_for_a_full_shard(self.module, config, Traffic())
+        if route is None:
+            raise UserError("no block of the model is sharded over several hosts")
+        undo.callback(route.close)
+        route.follow_the_scale(loss_scale)
+        route.serve_other_models()
 
 
 class _UntimedCollectives:

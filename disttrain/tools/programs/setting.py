@@ -32,7 +32,7 @@ def setting_of(world: TorchWorld, models: Sequence[Switchable]) -> dict[str, Any
         "latency_seconds": link.latency / SECOND,
         "models": len(models),
         "is_sharded": any(isinstance(each, SwitchableFSDP) for each in models),
-        "takes_strategies": all(each.takes_strategies for each in models),
+        "takes_strategies": all(each.takes_strategies(world.hosts) for each in models),
         "trained_parameters": sum(each.numel() for each in trained),
         "gradient_bytes": gradient_bytes,
         "model_bytes": sum(each.numel() * each.element_size() for model in models for each in model.module.parameters()),

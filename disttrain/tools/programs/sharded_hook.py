@@ -16,7 +16,7 @@ from disttrain.core.parameters import exchange_device
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.driver.sharded.part import begin_on_a_part, part_for
 from disttrain.driver.sharded.routing import route_for_shards
-from disttrain.integrations.meshes import mesh_of, meshes_of_all, refuse_one_mesh
+from disttrain.integrations.meshes import mesh_of, meshes_of_all
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.worlds import TorchWorld
@@ -27,30 +27,28 @@ from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
 from disttrain.worlds.site_world import SiteWorld
 
 OTHER_MESH = (
-    "the model is sharded over only some of the processes, as with tensor or pipeline parallelism, and disttrain cannot tell "
-    "which of them average their gradients: give fully_shard no mesh, or one of all processes"
+    "FSDP has replicas of the model, and its mesh has further axes or only some of the processes, as with tensor or pipeline "
+    "parallelism. disttrain cannot tell which of them average their gradients: shard over all of the data-parallel processes"
 )
 
 
-def has_replicas(module: nn.Module) -> bool:
-    """Returns whether a sharded module has a hybrid mesh of all processes, with several rows."""
+def has_a_plain_hybrid_mesh(module: nn.Module) -> bool:
+    """Returns whether a sharded module has a mesh of all processes with two axes."""
     reshard(module)
     mesh = mesh_of(module)
-    return mesh.size() == dist.get_world_size() and mesh.ndim == 2 and mesh.size(0) > 1
+    return bool(mesh.size() == dist.get_world_size() and mesh.ndim == 2)
 
 
 def start_replicas_alike(module: nn.Module) -> None:
-    """Gives all replicas the first one's weights. A program that shards over all processes may seed each of them differently."""
+    """Gives all replicas the first one's weights. A program may seed each of its processes differently."""
     world = TorchWorld(mesh_of(module).get_group(0), device=_device_of(module))
     make_equal({name: shard_of(each) for name, each in module.named_parameters() if is_sharded(each)}, world, what="weights")
 
 
 def hook_into_shards(module: nn.Module, config: StrategyConfig, undo: ExitStack) -> Strategy:
-    """Lets a strategy average the gradients until ``undo`` is closed, and returns it. All processes must call this."""
-    if not has_replicas(module):
-        if mesh_of(module).size() < dist.get_world_size():
-            raise UserError(OTHER_MESH)
-        refuse_one_mesh(config, dist.get_world_size(), "start it on several hosts, or give fully_shard a hybrid mesh")
+    """Lets a strategy average the replicas' gradients until ``undo`` is closed, and returns it. All processes must call this."""
+    if not has_a_plain_hybrid_mesh(module):
+        raise UserError(OTHER_MESH)
     admit(module, keeps_its_memory=True)
     prepare_gloo()
     everybody = TorchWorld(device=_device_of(module))

@@ -27,21 +27,24 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.handshake import introduce
-from disttrain.integrations.comm_hook import follow_the_scale
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
+from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.programs.averaging import only_averages
 from disttrain.tools.programs.ending import FINISHED, NO_EXCHANGE, end_trial
 from disttrain.tools.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP
 from disttrain.tools.programs.optimizer_steps import OptimizerSteps
 from disttrain.tools.programs.setting import setting_of
-from disttrain.tools.programs.sharded_hook import has_replicas, start_replicas_alike
 from disttrain.tools.programs.step_clock import StepClock
 from disttrain.tools.programs.watch import Guest, LatestScale, OwnHook
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.memory import peak_since_reset, reset_peak_memory
 from disttrain.worlds.process.rendezvous import prepare_gloo
 
-STRATEGIES = {"4 bits": QuantizedConfig(bits=4), "16 bits": DDPCastConfig(), "2 bits": QuantizedConfig(bits=2)}
+STRATEGIES: dict[str, InGroupsConfig] = {
+    "4 bits": QuantizedConfig(bits=4),
+    "16 bits": DDPCastConfig(),
+    "2 bits": QuantizedConfig(bits=2),
+}
 """They follow the program's ``own`` exchange and ``none``. The most telling come first, because the program may end."""
 FIRST_STEPS = 3
 """Steps in which torch and the program set themselves up."""
@@ -55,10 +58,9 @@ STEPS_IN_A_TURN = 4
 class ProgramTrial(Guest):
     """Writes its results into the file ``results`` after each turn, and its reason to end into the file ``ended``."""
 
-    def __init__(self, results: Path, ended: Path, shards_inside_hosts: bool) -> None:
+    def __init__(self, results: Path, ended: Path) -> None:
         self._results_file = results
         self._ended_file = ended
-        self._shards_inside_hosts = shards_inside_hosts
         self._models: dict[nn.Module, Switchable] = {}
         self._first: Switchable | None = None  # the model whose passes are counted
         self._clock: StepClock | None = None
@@ -73,10 +75,6 @@ class ProgramTrial(Guest):
         self._is_ending_a_pass = False
         self._loss_scale = LatestScale()
         self._optimizers = OptimizerSteps(self._after_the_optimizer, partial(end_trial, ended, NO_EXCHANGE))
-
-    @property
-    def shards_inside_hosts(self) -> bool:
-        return self._shards_inside_hosts
 
     # --- the program's models ----------------------------------------------------------------------------------------
 
@@ -94,8 +92,6 @@ class ProgramTrial(Guest):
         return OwnHook(None, model.reduce)
 
     def serve_sharded(self, module: nn.Module) -> None:
-        if self._shards_inside_hosts and has_replicas(module):
-            start_replicas_alike(module)
         self._add(SwitchableFSDP(module, self._on_exchange))
 
     def _add(self, model: Switchable) -> None:
@@ -210,12 +206,12 @@ class ProgramTrial(Guest):
         if self._present == "none":
             model.exchange_untimed(self._clock.paused, self._turn)
         elif self._present != "own":
-            follow_the_scale(model.exchange_by(STRATEGIES[self._present], self._turn), self._loss_scale)
+            model.exchange_by(STRATEGIES[self._present], self._loss_scale, self._turn)
 
     def _names(self) -> list[str]:
-        if "refusal" in self._results or not all(each.takes_strategies for each in self._trained_models()):
+        if "refusal" in self._results or not self._results["setting"]["takes_strategies"]:
             return ["own", "none"]
-        return ["own", *STRATEGIES] if self._shards_inside_hosts else ["own", "none", *STRATEGIES]
+        return ["own", "none", *STRATEGIES]
 
     def _write(self) -> None:
         with suppress(FileNotFoundError):  # this process runs unguarded on another host

@@ -23,7 +23,6 @@ from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import comm_hook
 from disttrain.tools.programs.presence import refuse_other_tasks
-from disttrain.trainers.sharded_trainers import mesh_inside_hosts
 
 CALLS_US_ITSELF = "this program chooses a strategy of disttrain itself: remove that call, or start it without disttrain before it"
 
@@ -40,11 +39,6 @@ class Guest(ABC):
 
     task = "disttrain profile"
     """What the guest does, in the user's words. It must be the same in all processes."""
-
-    @property
-    @abstractmethod
-    def shards_inside_hosts(self) -> bool:
-        """Whether a model that the program shards over several hosts gets a hybrid mesh instead."""
 
     @abstractmethod
     def meet(self, ddp: DistributedDataParallel) -> None:
@@ -85,7 +79,6 @@ class ModelWatch:
         self._waiting = WeakSet[nn.Module]()  # for their first pass
         self._copies = WeakSet[nn.Module]()  # those of them that were loaded or copied
         self._served = WeakSet[nn.Module]()
-        self._meshes: dict[str, Any] = {}
         self._sees_ddps_forward = False
 
     @contextmanager
@@ -178,8 +171,6 @@ class ModelWatch:
             dist.init_process_group()  # as fully_shard would
         if not self._sharded:
             refuse_other_tasks(self._guest.task)
-        if self._guest.shards_inside_hosts and _is_over_all_processes(options):
-            options["mesh"] = self._hybrid_mesh(options.get("mesh"))
         result = original(module, **options)
         for each in module if isinstance(module, list) else [module]:
             self._sharded.add(each)
@@ -187,13 +178,6 @@ class ModelWatch:
             self._guest.meet_sharded(each)
             each.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_sharded_forward)), prepend=True)  # before FSDP's
         return result
-
-    def _hybrid_mesh(self, own: Any) -> Any:
-        """Returns the program's ``own`` mesh if all processes are on one host."""
-        device_type = torch._C._get_accelerator().type if own is None else own.device_type
-        if device_type not in self._meshes:
-            self._meshes[device_type] = mesh_inside_hosts(device_type)
-        return own if self._meshes[device_type] is None else self._meshes[device_type]
 
     def _before_sharded_forward(self, block: nn.Module, _: Any) -> None:
         if not _is_a_training_pass() or self.is_in_a_trainer:
@@ -248,10 +232,3 @@ def _is_trained(module: nn.Module) -> bool:
 def _is_a_training_pass() -> bool:
     """Activation checkpoints repeat a forward pass inside backward, which does not count."""
     return torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0
-
-
-def _is_over_all_processes(options: dict[str, Any]) -> bool:
-    mesh = options.get("mesh")
-    if mesh is None:
-        return True
-    return mesh.ndim == 1 and mesh.size() == dist.get_world_size() and options.get("dp_mesh_dims") is None

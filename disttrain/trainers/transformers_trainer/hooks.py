@@ -39,7 +39,7 @@ from disttrain.optim.torch_optimizers import ImportedOptimizerConfig
 from disttrain.strategies import DDPConfig
 from disttrain.trainers import worker_files
 from disttrain.trainers.hosted import HostedTraining, enter_as_site, membership_of
-from disttrain.trainers.sharded_trainers import built_on_shards, sharding_inside_hosts
+from disttrain.trainers.sharded_trainers import built_on_shards, sharding_inside_hosts, why_inside_hosts
 from disttrain.trainers.site_seeds import vary_sample_order
 from disttrain.trainers.transformers_trainer.skips import TrainerSkips
 from disttrain.trainers.transformers_trainer.validation import TrainerValidation
@@ -118,11 +118,12 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
                 self._site = None
 
     def _sharding(self) -> AbstractContextManager[None]:
-        """Returns the context in which the trainer shards its model. Only ``ddp`` shards over all hosts, as plain FSDP."""
+        """Returns the context in which the trainer shards its model. Its mesh stays, unless each host needs a model."""
         trainer, request = self._trainer, self._request
         if not _exchanges_between_shards(trainer, request) or sharded_parts(trainer.model):
             return nullcontext()
-        return sharding_inside_hosts(trainer.accelerator, request.strategy)
+        reason = why_inside_hosts(request.strategy, self._file(Path(self._checkpoint)) if self._checkpoint else None)
+        return sharding_inside_hosts(trainer.accelerator, request.strategy, reason) if reason else nullcontext()
 
     def _entered(self) -> "AttachedSite | None":
         """Returns this site of an elastic run, and enters the run at the first call, which may come before training."""

@@ -155,9 +155,10 @@ def _sharding_line(session: Session) -> str:
         optimizer = session.attached.optimizer
         sharding = optimizer.sharding if isinstance(optimizer, MatrixOptimizer) and session.strategy.replicated else None
         return "" if sharding is None else sharding.description
+    name = session.config.training.sharding
     if (number := session.num_processes) == 1:
-        return "fsdp over one process, which holds all of the model"
-    return f"fsdp: {number} processes are this worker, and each holds a part of the model and takes a part of each pass"
+        return f"{name} over one process, which holds all of the model"
+    return f"{name}: {number} processes are this worker, and each holds a part of the model and takes a part of each pass"
 
 
 def _why_not_auto(session: Session) -> str:

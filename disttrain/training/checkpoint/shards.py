@@ -113,6 +113,7 @@ class CheckpointParts:
                 number: [key for key in state if is_sharded(state[key])] for number, state in state_dict["state"].items()
             },
             "strategy": self.weights.pieces(),
+            "process": self._attached.route.process_state(),
             "buffers": buffers,
             "generators": generator_state(self._attached.strategy.x.device),
         }
@@ -126,6 +127,7 @@ class CheckpointParts:
         self._read_model(parts)
         self._read_optimizer(parts)
         self._read_strategy(parts, adopts)
+        self._attached.route.restore_process_state(parts[rank % len(parts)].get("process", {}))
         _, buffers = parameters_and_buffers(self._module)
         copy_into(buffers, in_dtypes_of(buffers, parts[rank % len(parts)]["buffers"]), "buffer")
         if is_of_this_worker and rank < len(parts):

@@ -18,11 +18,10 @@ from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
 from disttrain.driver.handshake import compare_optimizers, introduce
-from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.building import shard
-from disttrain.driver.sharded.counting import count_exchanges
-from disttrain.driver.sharded.model import start_from_one_model
+from disttrain.driver.sharded.model import own_row, start_from_one_model
 from disttrain.driver.sharded.part import part_for
 from disttrain.driver.sharded.site_weights import SiteWeights
 from disttrain.driver.sharded.weights import ShardedWeights
@@ -53,11 +52,13 @@ from disttrain.worlds.site_world import SiteWorld
 class ShardedProcess(WorkerProcess):
     """One process of a sharded worker. The constructor connects it to the worker's other processes.
 
-    Under ``ddp``, and in a site of an elastic run, the worker consists of all processes in torch's default group. Otherwise it
-    consists of those on one host. All processes must make the same calls.
+    Under ``ddp`` or ``training.sharding=full``, and in a site of an elastic run, the worker consists of all processes in torch's
+    default group. Otherwise it consists of those on one host. All processes must make the same calls.
     """
 
     def __init__(self, config: RunConfig, info: RankInfo, stop_request: StopRequest) -> None:
+        if info.meeting_point and config.training.sharding == "full":
+            raise UserError("training.sharding=full divides one model among fixed hosts: in an elastic run, set it to fsdp")
         self._stop_request, launch, own = stop_request, config.launch, info.in_its_site()
         start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
         return_freed_memory()
@@ -65,7 +66,7 @@ class ShardedProcess(WorkerProcess):
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
         refuse_other_settings(everybody, config)
         self._device = everybody.device = choose_device(launch.device, everybody, own)
-        are_one = bool(info.meeting_point) or isinstance(config.strategy, DDPConfig)
+        are_one = bool(info.meeting_point) or isinstance(config.workers_strategy, DDPConfig)
         self._groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_LEADER)
         self._site = ShardGroup(self._groups.site)
         self._mesh = new_mesh(everybody, self._site.ranks)
@@ -112,6 +113,7 @@ class ShardedProcess(WorkerProcess):
         if optimizer is not None and not all(is_sharded(p) for group in optimizer.param_groups for p in group["params"]):
             raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
                             "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
+        _refuse_another_mesh(module, self._site)
         config.freeze(module)
         admit(module, will_be_sharded=True)
         start_from_one_model(module, self._site)
@@ -156,16 +158,14 @@ class ShardedProcess(WorkerProcess):
         return attached
 
     def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> Attachment:
-        if not isinstance(config.strategy, DDPConfig):
+        if not isinstance(config.workers_strategy, DDPConfig):
             part = part_for(module, config.strategy, self._site, has_peers=world.peers is not None)
             if world.elastic:
                 return attach_to_shards(module, strategy, part, world, config.training.seed)
             weights = SiteWeights(module, strategy, part, world, config.training.seed)
             return Attachment(weights, weights.new_route())
-        attached = Attachment(ShardedWeights.alone(module, strategy, world), GradientRoute())
-        if self._spans_hosts:
-            count_exchanges(module, self._mesh, world.traffic)
-        return attached
+        alone = ShardedWeights.alone(module, strategy, world)
+        return Attachment(alone, route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts))
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
         return ShardedState(attached, kept, self._site)
@@ -191,3 +191,11 @@ class ShardedProcess(WorkerProcess):
         own = [0.0 if loss is None else loss.item() if isinstance(loss, Tensor) else loss, loss is not None, tokens]
         total, num_losses, all_tokens = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
         return total / num_losses if num_losses else None, int(all_tokens)
+
+
+def _refuse_another_mesh(module: nn.Module, site: ShardGroup) -> None:
+    """Names the setting for a script that has sharded its module over all hosts, although each host is a worker."""
+    mesh = next((each.device_mesh for each in module.parameters() if is_sharded(each)), None)  # type: ignore[attr-defined]
+    if mesh is not None and len(own_row(mesh)) > site.size:
+        raise UserError("the script has sharded its module over several hosts, and under training.sharding=fsdp each host has a "
+                        "model of its own: set training.sharding=full to keep that mesh")  # fmt: skip

@@ -77,6 +77,13 @@ def available_bytes(device: torch.device | None = None) -> int:
     return psutil.virtual_memory().available
 
 
+def installed_bytes(device: torch.device, processes: int) -> int:
+    """Returns a GPU's whole memory, or one of a host's ``processes``' share of the host's."""
+    if device.type == "cuda":
+        return torch.cuda.mem_get_info(device)[1]
+    return int(psutil.virtual_memory().total) // processes
+
+
 def has_room_for_heaps(model_bytes: int, processes: int) -> bool:
     """Whether a sharded model's processes have room to keep freed memory. Giving it back about doubles a CPU's step time."""
     return MODELS_IN_A_HEAP * model_bytes * processes <= USED_SHARE * capacity_bytes(torch.device("cpu"))

@@ -1,0 +1,117 @@
+"""Replaces FSDP2's reduce-scatter of one block. FSDP still divides before and after it, and converts and adds the result."""
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.core.errors import ending_with_the_message
+from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
+from disttrain.driver.gain import OwnExchange
+from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
+
+
+class ReduceScatter:
+    """Takes the place of FSDP's object for a ``block``'s reduce-scatter, until ``undo`` is closed.
+
+    Args:
+        names: the name of each of the block's parameters.
+        holds: is called with the block in each reduction, and returns whether its sums wait for a later pass.
+        own: counts the bytes that FSDP's own reduce-scatter would send.
+    """
+
+    def __init__(
+        self,
+        block: Any,
+        names: Sequence[str],
+        exchange: FullShard,
+        holds: Callable[[Any], bool],
+        own: OwnExchange,
+        undo: ExitStack,
+    ) -> None:
+        self._exchange = exchange
+        self._block = block
+        self._parameters = dict(zip(names, block.fsdp_params, strict=True))
+        self._holds = holds
+        self._own = own
+        self._present: list[str] = []  # the parameters in FSDP's next buffer
+        self._held: set[str] = set()  # those whose sums wait
+        undo.enter_context(replaced(block, "_reduce_scatter_comm", self))
+        undo.enter_context(wrapped(block, "post_backward", self._post_backward))
+
+    @property
+    def lacks_sums(self) -> bool:
+        """Whether the parameters have gradients that lack the other hosts' sums."""
+        is_kept_by_fsdp = self._block._partial_reduce_output is not None  # as on a hybrid mesh with one row
+        return any(is_kept_by_fsdp or self._parameters[name].sharded_param.grad is not None for name in self._held)
+
+    def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
+        """FSDP calls it for every block in every pass, also for a block that the pass has not used."""
+        block = self._block
+        with ending_with_the_message():
+            fsdp.refuse_own_collectives(block)
+        if self._held and not self.lacks_sums:  # the loop has dropped the gradients
+            self._exchange.drop_held(self._held)
+            self._held = set()
+        if self._held and block.reduce_grads and not self._holds(block):
+            self._give_zeros_to_the_held()
+        self._present = [name for name, each in self._parameters.items() if fsdp.has_a_gradient(block, each)]
+        original(*arguments)
+
+    def _give_zeros_to_the_held(self) -> None:
+        """Makes FSDP reduce the parameters that only earlier passes have used, because their sums must still arrive."""
+        for name in self._held:
+            parameter = self._parameters[name]
+            if not fsdp.has_a_gradient(self._block, parameter):
+                parameter.unsharded_param.grad = torch.zeros_like(parameter.unsharded_param)
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> None:
+        exchange = self._exchange
+        factor = fsdp.factor_of(op, group.size())
+        with ending_with_the_message():
+            self._prove(input_tensor, group, op, factor)
+        holds = self._holds(self._block)
+        self._count(input_tensor, group, holds)
+        present = set(self._present)
+        names = [name for name, each in self._parameters.items() if each.sharded_param.requires_grad or name in present]
+        row = fsdp.row_of([self._parameters[name] for name in names], names, [input_tensor.dtype] * len(names), group.size())
+        block = exchange.gradient_block([row] * exchange.hosts.num_hosts, input_tensor)
+        exchange.reduce_scatter_(block, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, holds)
+        self._held = self._held | present if holds else set()
+
+    def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
+        exchange = self._exchange
+        entries = sum(self._parameters[name].padded_sharded_param_size.numel() for name in self._present)
+        if entries * group.size() != len(buffer):  # this is so in all processes, or FSDP's own collective would fail too
+            refuse_a_difference(
+                exchange, "reduce-scatter", fsdp.FSDP2, "it lays out gradients in a way that disttrain does not know"
+            )
+        settings = ("reduce-scatter", buffer.dtype, str(getattr(op, "op", op)))
+        if settings not in exchange.proven:
+            prove_reduce_scatter(exchange, buffer, factor, partial(_by_fsdp, group, op), fsdp.FSDP2)
+            exchange.proven.add(settings)
+
+    def _count(self, buffer: Tensor, group: Any, holds: bool) -> None:
+        by_nccl = buffer.is_cuda and "nccl" in dist.get_backend_config(group)
+        scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
+        self._own.num_bytes += scatter_bytes(buffer.nbytes, group.size())
+        if not holds:  # ddp_cast sends the gradients and the weights once each, in 16 bits
+            self._own.cast_bytes += 2 * transpose_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
+
+
+def _by_fsdp(group: Any, op: Any, output: Tensor, piece: Tensor) -> None:
+    from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
+
+    DefaultReduceScatter()(
+        output_tensor=output, input_tensor=piece, group=group, op=op
+    )  # torch's others need memory of their own

@@ -1,0 +1,37 @@
+"""Chooses the route of a driver whose processes all share one sharded model."""
+
+from typing import Any
+
+from disttrain.core.log import logger
+from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
+from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
+from disttrain.driver.sharded.weights import ShardedWeights
+from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.every_step import InGroupsConfig
+
+UNCOUNTED = (
+    "the script has replaced FSDP's collectives, so the bytes between hosts are not counted: for a count, leave FSDP its own"
+)
+
+
+def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: int, spans_hosts: bool) -> GradientRoute:
+    """Returns the route of a full shard, and says what it does. Under ``ddp``, FSDP's collectives stay, and are only counted.
+
+    All processes must call it. The route ends with the ``weights``.
+    """
+    traffic = weights.world.traffic
+    if isinstance(config, InGroupsConfig) and weights.site.size > 1:
+        route = route_for_a_full_shard(weights.module, config, traffic, seed)
+        if route is not None:
+            weights.undo.callback(route.close)
+            logger.info(f"{config.name}: {route.description}")
+            route.serve_other_models()
+            return route
+        logger.warning(ON_ONE_HOST.format(name=config.name))
+    if spans_hosts and has_own_collectives(weights.module):
+        logger.warning(UNCOUNTED)
+    elif spans_hosts:
+        trained: Any = next(iter(weights.parameters.values()))
+        count_exchanges(weights.module, trained.device_mesh, traffic)
+    return GradientRoute()

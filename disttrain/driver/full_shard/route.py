@@ -1,0 +1,236 @@
+"""The route of a model that FSDP2 shards over several hosts. Every entry point builds it by :func:`route_for_a_full_shard`.
+
+The program keeps its mesh. The route reads each block's own process group, so tensor and expert parallelism need nothing of it.
+Other sharded models on the same processes, such as a frozen reference, get a copy of their weights too, which travels once.
+
+In a step that accumulates gradients, the sums for other hosts wait for the last pass, if that is known: to the driver, or because
+the loop has called FSDP's ``set_requires_all_reduce`` or ``set_is_last_backward``.
+"""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.compiler import disable as uncompiled
+from torch.optim import Optimizer
+
+from disttrain.core.dtensors import sharded_parts
+from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
+from disttrain.core.parameters import exchange_device
+from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.accelerators import refuse_other_accelerators
+from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard.gradients import ReduceScatter
+from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
+from disttrain.driver.full_shard.weights import GatheredWeights, served_weights
+from disttrain.driver.gain import OwnExchange
+from disttrain.driver.handshake import handshake_for_attach
+from disttrain.driver.routes.base import GradientRoute, TrainingLoop
+from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.optim import MatrixOptimizer
+from disttrain.strategies.every_step import InGroupsConfig
+from disttrain.strategies.full_shard.exchange import EACH_PASS, FullShard, processes_per_host
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.shards import COUNTED
+from disttrain.worlds.traffic import Traffic
+
+ON_ONE_HOST = (
+    "the model is sharded inside one host, so FSDP keeps its own collectives, and {name} changes nothing. To compress on a slow "
+    "bus too, set strategy.group_size to the number of GPUs that may share a copy of the weights"
+)
+LAST_PASS_UNKNOWN = (
+    "the last pass of a step is not known. To send them once, call model.set_requires_all_reduce(False) before the earlier "
+    "passes, and (True) before the last"
+)
+NO_LAST_PASS = (
+    "the optimizer has stepped with only this host's gradients, because the other hosts' still wait for the step's last pass: "
+    "call model.set_requires_all_reduce(True) and model.set_is_last_backward(True) before that pass"
+)
+OPTIMIZER_SENDS = (
+    "note: {name} needs whole matrices, so it sends their gradients and updates between the hosts by itself, uncompressed. That "
+    "costs more bytes than the strategy's. If a host can hold the model's state, a hybrid mesh avoids it"
+)
+
+
+def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: Traffic, seed: int = 0) -> "FullShardRoute | None":
+    """Returns the route for a module without replicas, which counts into ``traffic``; None if no block is on several hosts.
+
+    All processes that share the module must call it.
+    """
+    by_ranks: dict[tuple[int, ...], FullShard | None] = {}
+    for block in parameter_groups(module):
+        ranks = _ranks_of(block)
+        if len(ranks) > 1 and ranks not in by_ranks:
+            by_ranks[ranks] = _connect(block, config, traffic, seed)
+    exchanges = {ranks: exchange for ranks, exchange in by_ranks.items() if exchange is not None}
+    return FullShardRoute(module, exchanges, traffic) if exchanges else None
+
+
+def _connect(block: Any, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
+    group = fsdp.shard_group_of(block)
+    prepare_gloo(group)
+    world = TorchWorld(group, traffic=traffic, device=exchange_device(block.device))
+    spans_hosts = traffic.spans_hosts
+    handshake_for_attach(world, None, config, steps=None, seed=seed)
+    traffic.spans_hosts |= spans_hosts  # another of the module's groups may
+    with users_mistakes(f"strategy {config.name}: "):
+        config.check_world(world.size)
+    if processes_per_host(world, config) == world.size:
+        return None
+    refuse_other_accelerators(block.device)
+    return FullShard(world, config, seed)
+
+
+def _ranks_of(block: Any) -> tuple[int, ...]:
+    group = fsdp.shard_group_of(block)
+    return () if group is None else tuple(dist.get_process_group_ranks(group))
+
+
+class FullShardRoute(GradientRoute):
+    """Serves a ``module`` until :meth:`close`. The module keeps this object alive.
+
+    On a GPU, FSDP reduces in a thread of autograd, while the loop's thread waits. There is no lock.
+    """
+
+    own: OwnExchange
+    _is_closed = False
+    _loop: TrainingLoop | None = None
+    _can_hold: bool | None = None  # is decided in the first pass that is not a step's last
+
+    def __init__(self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], traffic: Traffic) -> None:
+        self._module = module
+        self._exchanges = exchanges
+        self._first = next(iter(exchanges.values()))
+        self._undo = ExitStack()
+        self.traffic = traffic
+        self.own = OwnExchange("FSDP2", is_estimate=True)
+        self._blocks = self._exchanges_of(module)
+        self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
+        self._others = WeakSet[GatheredWeights]()
+        self._has_a_new_pass = False  # whether a forward pass has begun since the last reduction
+        self._passes = 0  # those that have added to the present gradients
+        for block in self._blocks:
+            fsdp.refuse_own_collectives(block)
+        self._weights = GatheredWeights(module, self._blocks, self.own, is_trained=True)
+        self._scatters = [self._scatter_for(number, block) for number, block in enumerate(self._blocks)]
+        watch_steps(self._before_step, self._after_step, self._undo)
+        for part in fsdp.outermost(sharded_parts(module)):
+            self._undo.enter_context(part.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
+
+    def _scatter_for(self, number: int, block: Any) -> ReduceScatter:
+        names = [f"parameter {index} of block {number}" for index in range(len(block.fsdp_params))]
+        return ReduceScatter(block, names, self._blocks[block], self._holds, self.own, self._undo)
+
+    def _exchanges_of(self, module: nn.Module) -> dict[Any, FullShard]:
+        ranks = {block: _ranks_of(block) for block in parameter_groups(module)}
+        return {block: self._exchanges[ranks[block]] for block in ranks if ranks[block] in self._exchanges}
+
+    @property
+    def description(self) -> str:
+        return self._first.description(self._weights.copy_bytes)
+
+    @property
+    def keeps_errors(self) -> bool:
+        """Whether the strategy has error feedback."""
+        return self._first.keeps_errors
+
+    def follow_the_scale(self, loss_scale: Callable[[torch.device], Tensor | float]) -> None:
+        device = self._first.world.device
+        for exchange in self._exchanges.values():
+            exchange.loss_scale = lambda: loss_scale(device)
+
+    def close(self) -> None:
+        """Gives FSDP its own collectives back, and frees the copies."""
+        self._is_closed = True
+        self._undo.close()
+        for weights in [self._weights, *self._others]:
+            weights.close()
+
+    # --- other models --------------------------------------------------------------------------------------------------
+
+    def serve_other_models(self) -> None:
+        """Serves the all-gathers of each new sharded model that has no route, if its processes are among ours."""
+        new = [module for module in fsdp.sharded_modules() if module not in self._seen]
+        self._seen.update(new)
+        for module in fsdp.outermost(new) if self._first.keeps_a_copy else ():
+            exchanges = self._exchanges_of(module)
+            is_free = all(fsdp.is_replaceable(block._all_gather_comm) for block in exchanges) and served_weights(module) is None
+            if exchanges and is_free:
+                self._others.add(GatheredWeights(module, exchanges, self.own, is_trained=False))
+
+    # --- passes --------------------------------------------------------------------------------------------------------
+
+    def follow(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+
+    def _before_forward(self, *_: Any) -> None:
+        is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
+        if not (is_in_backward or self._is_closed):  # an earlier hook of this pass may have closed the route
+            self._has_a_new_pass = True
+            self.serve_other_models()
+
+    def _holds(self, block: Any) -> bool:
+        """Runs before each reduction, and returns whether its sums wait for a later pass."""
+        if self._has_a_new_pass:
+            self._has_a_new_pass = False
+            accumulates = any(each.sharded_param.grad is not None for each in block.fsdp_params)
+            self._passes = self._passes + 1 if accumulates else 1
+        loop = self._loop
+        is_last = fsdp.is_a_last_pass(block) and (loop is None or (loop.completes and not loop.accumulates()))
+        return not is_last and self._may_hold()
+
+    def _may_hold(self) -> bool:
+        if self._can_hold is None:
+            parameters = [each for block in self._blocks for each in block.fsdp_params]
+            entries = sum(each.padded_sharded_param_size.numel() for each in parameters if each.sharded_param.requires_grad)
+            fits = [exchange.can_hold(entries, self._weights.copy_bytes) for exchange in self._exchanges.values()]
+            self._can_hold = all(fits)
+        return self._can_hold
+
+    # --- steps ---------------------------------------------------------------------------------------------------------
+
+    def _is_stepped_by(self, optimizer: Optimizer) -> bool:
+        stepped = stepped_ids(optimizer)
+        return any(id(each.sharded_param) in stepped for block in self._blocks for each in block.fsdp_params)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
+            self._first.tell_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
+            for block in self._blocks:
+                COUNTED[fsdp.shard_group_of(block)] = Traffic()
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if not self._is_stepped_by(optimizer):
+            return
+        self._count_the_optimizers_bytes()
+        if self._passes > 1 and self._can_hold is None:
+            self._first.tell_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
+        self._passes = 0
+        if any(scatter.lacks_sums for scatter in self._scatters):
+            with ending_with_the_message():
+                raise UserError(NO_LAST_PASS)
+
+    def _count_the_optimizers_bytes(self) -> None:
+        for block, exchange in self._blocks.items():
+            sent = COUNTED.pop(fsdp.shard_group_of(block), None)
+            if sent is not None:
+                host_bytes = exchange.world.hosts.to_all(sent.wire_bytes)
+                self.traffic.add(sent.payload_bytes, sent.wire_bytes, host_bytes)
+                self.own.optimizer_bytes += host_bytes if self.traffic.spans_hosts else sent.wire_bytes
+
+    # --- checkpoints ---------------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        self._weights.note_a_save()
+
+    def process_state(self) -> dict[str, Tensor]:
+        return {name: state for exchange in self._exchanges.values() for name, state in exchange.state().items()}
+
+    def restore_process_state(self, saved: dict[str, Tensor]) -> None:
+        for exchange in self._exchanges.values():
+            exchange.restore(saved)

@@ -1,0 +1,214 @@
+"""Replaces FSDP2's all-gather of a module by one from the host's copy, and tells that copy what happens to the weights.
+
+Hooks of all optimizers say which shards a step has changed, and a hook of ``state_dict`` that they were saved. The first
+all-gather of a forward pass looks for any other change, and lets the processes agree.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import torch
+from torch import Tensor, nn
+from torch.compiler import disable as uncompiled
+from torch.optim import Optimizer
+
+from disttrain.core.dtensors import sharded_parts
+from disttrain.core.errors import ending_with_the_message
+from disttrain.core.formatting import readable_bytes
+from disttrain.core.wrapping import UncopiedHook, replaced
+from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
+from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
+from disttrain.driver.gain import OwnExchange
+from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.strategies.full_shard.messages import Row
+from disttrain.strategies.full_shard.weights import WeightBlock
+from disttrain.worlds.traffic import transpose_wire_bytes
+
+COMPARED_ENTRIES = 4
+"""So many entries of each shard show that FSDP's buffer has the layout that we expect."""
+OTHER_MODEL = "note: the weights of another sharded model travel only if they change. Their copy takes {size} in each process"
+_SERVED = WeakKeyDictionary[nn.Module, "ref[GatheredWeights]"]()
+
+
+class GatheredWeights:
+    """Serves the all-gathers of a ``module``'s blocks until :meth:`close`. The module keeps this object alive.
+
+    Args:
+        exchanges: for each of FSDP's blocks, the exchange among the processes that share it.
+        own: counts the bytes that FSDP's own all-gathers would send.
+        is_trained: if not, every change is sent exactly.
+    """
+
+    def __init__(self, module: nn.Module, exchanges: Mapping[Any, FullShard], own: OwnExchange, is_trained: bool) -> None:
+        for part in sharded_parts(module):
+            earlier = served_weights(part)
+            if earlier is not None:
+                earlier.close()
+        self.own = own
+        self.is_trained = is_trained
+        self._undo = ExitStack()
+        self._gathers = {block: _AllGather(self, block, exchange) for block, exchange in exchanges.items()}
+        self._outermost: nn.Module | None = None  # the module whose forward pass runs now
+        self._unchecked: list[_AllGather] = []  # its blocks, until the first of them is gathered
+        self._module = module
+        for block, gather in self._gathers.items():
+            self._undo.enter_context(replaced(block, "_all_gather_comm", gather))
+        for part in sharded_parts(module):
+            self._watch(part)
+        watch_steps(self._before_step, self._after_step, self._undo)
+
+    def _watch(self, part: nn.Module) -> None:
+        gathers = [self._gathers[block] for block in parameter_groups(part) if block in self._gathers]
+        before = UncopiedHook(uncompiled(partial(self._before_forward, gathers)))
+        self._undo.enter_context(part.register_forward_pre_hook(before, prepend=True))  # before FSDP's
+        self._undo.enter_context(part.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)), always_call=True))
+        self._undo.enter_context(part.register_state_dict_pre_hook(UncopiedHook(partial(_note_a_save, gathers))))  # type: ignore[no-untyped-call]
+        _SERVED[part] = ref(self)
+        self._undo.callback(_SERVED.pop, part, None)
+
+    def close(self) -> None:
+        """Gives FSDP its own all-gathers back, and frees the copy."""
+        self._undo.close()
+        self._gathers = {}
+        self._unchecked = []
+
+    @property
+    def copy_bytes(self) -> int:
+        """The memory that the copy takes in this process, once every block has been gathered."""
+        return sum(gather.copy_bytes for gather in self._gathers.values())
+
+    def note_a_save(self) -> None:
+        _note_a_save(self._gathers.values())
+
+    # --- passes --------------------------------------------------------------------------------------------------------
+
+    def _before_forward(self, gathers: list["_AllGather"], part: nn.Module, _: Any) -> None:
+        if not _is_in_backward() and (self._outermost is None or part is self._module):  # an interrupted pass has had no end
+            self._outermost = part
+            self._unchecked = gathers
+
+    def _after_forward(self, part: nn.Module, *_: Any) -> None:
+        if part is self._outermost:
+            self._outermost = None
+
+    def check_before(self, gather: "_AllGather") -> None:
+        """Looks for changes, once in a forward pass, and in each ``unshard()`` outside one. Backward keeps forward's weights."""
+        if _is_in_backward():
+            return
+        gathers = [gather] if self._outermost is None else self._unchecked
+        self._unchecked = []
+        for exchange in dict.fromkeys(each.exchange for each in gathers):
+            exchange.check(each.weights for each in gathers if each.exchange is exchange and each.weights is not None)
+
+    # --- steps ---------------------------------------------------------------------------------------------------------
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        for weights, indices in self._stepped_by(optimizer):
+            weights.before_step(indices)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        self._outermost = None
+        for weights, indices in self._stepped_by(optimizer):
+            weights.after_step(indices)
+
+    def _stepped_by(self, optimizer: Optimizer) -> Iterable[tuple[WeightBlock, list[int]]]:
+        stepped = stepped_ids(optimizer)
+        for block, gather in self._gathers.items():
+            indices = [index for index, each in enumerate(block.fsdp_params) if id(each.sharded_param) in stepped]
+            if indices and gather.weights is not None:
+                yield gather.weights, indices
+
+
+class _AllGather:
+    """Takes the place of FSDP's object for one block's all-gather. FSDP calls :meth:`allocate`, and then the object itself."""
+
+    weights: WeightBlock | None = None
+
+    def __init__(self, served: GatheredWeights, block: Any, exchange: FullShard) -> None:
+        self.exchange = exchange
+        self._served = served
+        self._block = block
+        self._fsdps = block._all_gather_comm
+
+    def _row(self) -> Row:
+        parameters = self._block.fsdp_params
+        dtypes = [fsdp.gathered_dtype(self._block, each) for each in parameters]
+        return fsdp.row_of(parameters, [str(index) for index in range(len(parameters))], dtypes, self.exchange.world.size)
+
+    def _shards(self) -> list[Tensor]:
+        return [each._sharded_param_data for each in self._block.fsdp_params]
+
+    @property
+    def copy_bytes(self) -> int:
+        has_a_copy = self.exchange.keeps_a_copy and fsdp.gathers_plain_tensors(self._block)
+        return self.exchange.hosts.num_hosts * sum(shard.nbytes for shard in self._row()) if has_a_copy else 0
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
+        if group is not fsdp.shard_group_of(self._block):  # reshard_after_forward has left the weights in a smaller group
+            return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
+        exchange = self.exchange
+        sent_by_fsdp = transpose_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
+        self._served.own.num_bytes += sent_by_fsdp
+        self._served.check_before(self)
+        if not fsdp.gathers_plain_tensors(self._block):
+            exchange.tell_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
+            exchange.world.traffic.add(input_tensor.nbytes, sent_by_fsdp)
+            return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
+        if self.weights is None or self.weights.nbytes != input_tensor.nbytes:
+            with ending_with_the_message():
+                self.weights = self._new_weights(input_tensor, group)
+        exchange.all_gather_(self.weights, output_tensor.view(group.size(), -1), input_tensor)
+        return None
+
+    def _new_weights(self, own: Tensor, group: Any) -> WeightBlock:
+        exchange = self.exchange
+        if not self._served.is_trained:
+            exchange.tell_once(OTHER_MODEL.format(size=readable_bytes(self._served.copy_bytes)))
+        rows = [self._row()] * exchange.hosts.num_hosts
+        weights = exchange.weight_block(rows, self._shards, is_exact=not self._served.is_trained)
+        what = "" if self._has_the_layout(weights, own) else "it lays out the shards in a way that disttrain does not know"
+        refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
+        if ("all-gather", own.dtype) not in exchange.proven:
+            prove_all_gather(exchange, own, partial(self._by_fsdp, group), fsdp.FSDP2)
+            exchange.proven.add(("all-gather", own.dtype))
+        return weights
+
+    def _by_fsdp(self, group: Any, output: Tensor, own: Tensor) -> None:
+        from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
+
+        DefaultAllGather()(output_tensor=output, input_tensor=own, group=group)  # torch's others need memory of their own
+
+    def _has_the_layout(self, weights: WeightBlock, own: Tensor) -> bool:
+        """Returns whether FSDP's input begins each shard where we expect it, with the tensor that we watch."""
+        if weights.nbytes != own.nbytes:
+            return False
+        expected = []
+        found = []
+        for shard, tensor, offset in zip(weights.shards, self._shards(), weights.offsets, strict=True):
+            expected.append(tensor[:COMPARED_ENTRIES].to(own.device, shard.dtype).view(torch.uint8))
+            found.append(own.view(torch.uint8)[offset : offset + len(expected[-1])])
+        return not (torch.cat(expected) != torch.cat(found)).any()
+
+
+def served_weights(module: nn.Module) -> GatheredWeights | None:
+    """Returns the object that serves a sharded module's all-gathers, if there is one."""
+    served = _SERVED.get(module)
+    return None if served is None else served()
+
+
+def _note_a_save(gathers: Iterable[_AllGather], *_: Any) -> None:
+    for gather in gathers:
+        if gather.weights is not None:
+            gather.weights.note_a_save()
+
+
+def _is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() >= 0

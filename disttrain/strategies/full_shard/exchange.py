@@ -1,0 +1,303 @@
+"""The two collectives of a full shard, for a route that takes them from a sharding library.
+
+A route describes each *block*, the parameters that the library gathers or reduces together, by its rows of shards. It calls
+:meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each block's weights, and
+:meth:`FullShard.reduce_scatter_` for its gradients.
+
+All of these block the caller. On a GPU, they block only the caller's stream, so they overlap with computing wherever the
+library's own collectives would.
+"""
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import lru_cache, partial
+
+import torch
+from torch import Tensor
+
+from disttrain.compression import Cast, Compressor, NoFeedback, RowColumn
+from disttrain.compression.compressed_mean import CompressedMeanConfig
+from disttrain.compression.grouped_mean import Packing, packing_for
+from disttrain.compression.power_sgd import PowerSGD
+from disttrain.compression.tiles.compressor import RowColumnInTiles
+from disttrain.core.errors import UserError
+from disttrain.core.formatting import readable_bytes
+from disttrain.core.log import logger
+from disttrain.core.tensors import as_words, copy_each_
+from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
+from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.strategies.full_shard.hosts import HostGroups
+from disttrain.strategies.full_shard.messages import Planner, Row, plan_messages
+from disttrain.strategies.full_shard.weights import WeightBlock
+from disttrain.worlds.process.memory import installed_bytes
+from disttrain.worlds.same_start import logs_for_host
+from disttrain.worlds.world import World
+
+PLANS = 256
+"""The number of plans that are kept. A model's equal blocks share one."""
+CHANGES_TO_NOTICE = 8
+NOTICEABLE_SHARE = 0.1
+"""A loop is told of exact transfers after so many changes of the weights, if they concern this share of a model's bytes."""
+STATE_BYTES = 16
+"""The assumed bytes for each entry of an own shard: weight, gradient and AdamW's state in float32."""
+SHARE_FOR_STATE = 0.5
+"""Sums wait for a step's last pass only if they fit into this share of a device's memory, beside the copy and that state."""
+FORCED = (
+    "in most steps, the loop changes weights outside the optimizer's step, or asks for a state dict. These weights then travel "
+    "exactly: {forced} from this host in a step, in place of {usual}. Where you can, do that less often, or move the change into "
+    "a hook of the optimizer's step"
+)
+EACH_PASS = "note: the loop accumulates gradients, and each pass sends them between the hosts, because {reason}"
+
+
+def processes_per_host(world: World, config: InGroupsConfig) -> int:
+    """Returns how many consecutive processes of a ``world`` share a copy of the weights; all of them on a single host."""
+    return config.group_size or (world.hosts.group_size if world.hosts.are_several else world.size)
+
+
+class FullShard:
+    """Replaces the reduce-scatter and the all-gather among the processes of a ``world``, which must know its hosts.
+
+    All processes must make the same calls, from one thread at a time.
+
+    Attributes:
+        loss_scale: returns the factor by which the present loss was multiplied, if there is a scaler.
+        proven: the settings for which a route has compared these collectives with its library's.
+    """
+
+    loss_scale: Callable[[], Tensor | float] | None = None
+
+    def __init__(self, world: World, config: InGroupsConfig, seed: int = 0) -> None:
+        if isinstance(getattr(config, "compressor", None), PowerSGD):
+            raise UserError("the compressor power_sgd needs a whole model, and this one is sharded: take another")
+        self.world = world
+        self.config = config
+        self.hosts = HostGroups(world, processes_per_host(world, config))
+        self.plan: Planner = lru_cache(PLANS)(plan_messages)
+        self.of_weights = RowColumnInTiles(bits=config.weight_bits) if isinstance(config.weight_bits, int) else None
+        self.keeps_a_copy = config.weight_bits != "no_copy"
+        self._of_gradients = _for_gradients(config)
+        self.proven: set[Hashable] = set()
+        self._seed = seed
+        self._gradients: dict[str, GradientBlock] = {}  # by the name of each of its shards
+        self._holding: dict[GradientBlock, None] = {}  # the blocks whose sums wait, in the order of their first pass
+        self._restored: dict[str, Tensor] = {}  # the saved states of blocks that have not been reduced yet
+        self._told: set[str] = set()
+
+    # --- gradients -----------------------------------------------------------------------------------------------------
+
+    def gradient_block(self, rows: Sequence[Row], like: Tensor) -> GradientBlock:
+        """Returns a block that has these shards. It replaces, with their error feedback, any blocks that have only some."""
+        shards = rows[self.hosts.host]
+        block = self._gradients.get(shards[0].name)
+        if block is not None and (block.shards == shards or block.has_all(shards)):
+            return block
+        replaced = {self._gradients[shard.name] for shard in shards if shard.name in self._gradients}
+        self._gradients = {name: each for name, each in self._gradients.items() if each not in replaced}
+        if any(each.states for each in replaced):
+            self.tell_once("note: other parameters are reduced together now, so their error feedback begins anew")
+        block = GradientBlock(self.hosts, rows, self._of_gradients, self.plan, like, self._seed)
+        self._gradients |= dict.fromkeys((shard.name for shard in shards), block)
+        self._restore(block)
+        return block
+
+    def reduce_scatter_(
+        self, block: GradientBlock, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool = False
+    ) -> dict[str, Tensor]:
+        """Writes ``factor`` times the sum of all processes' gradients for this process into ``own [n]``.
+
+        Args:
+            buffer: this process's gradients ``[N, n]`` for all processes. It is overwritten.
+            names: those of the block's shards that the buffer has, in its order.
+            holds: whether the sums for other hosts wait for a later pass. Until then, ``own`` gets only this host's sum.
+
+        Returns:
+            What the caller must still add to the gradients of shards that only earlier passes had, by their names.
+        """
+        late: dict[str, Tensor] = self.hosts.across.run(partial(self._reduce_scatter_, block, own, buffer, factor, names, holds))
+        return late
+
+    def _reduce_scatter_(
+        self, block: GradientBlock, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool
+    ) -> dict[str, Tensor]:
+        others = self.hosts.sum_inside_(own, buffer, factor)
+        if not holds and not block.holds_sums and list(names) == [shard.name for shard in block.shards]:
+            block.add_received_(own, others, self.present_scale())
+            return {}
+        block.hold(others, names)
+        if holds:
+            self._holding[block] = None
+            return {}
+        self._holding.pop(block, None)
+        received = block.send_held(self.present_scale())
+        present = [received.pop(name) for name in names]
+        torch._foreach_add_(own.split([len(each) for each in present]), present)
+        return received
+
+    def present_scale(self) -> Tensor | float | None:
+        return None if self.loss_scale is None else self.loss_scale()
+
+    @property
+    def holds_sums(self) -> bool:
+        return bool(self._holding)
+
+    def send_held(self) -> dict[str, Tensor]:
+        """Sends the sums of blocks that the last pass has left out. Returns what the caller must add to their gradients."""
+        late: dict[str, Tensor] = {}
+        for block in self._holding:
+            late |= self.hosts.across.run(partial(block.send_held, self.present_scale()))
+        self._holding.clear()
+        return late
+
+    def drop_held(self, names: Collection[str]) -> None:
+        """Forgets the sums of the blocks with some of these shards, because the loop has dropped their gradients."""
+        for block in [each for each in self._holding if any(shard.name in names for shard in each.shards)]:
+            block.drop_held()
+            del self._holding[block]
+
+    def can_hold(self, trained_entries: int, copy_bytes: int) -> bool:
+        """Returns whether sums may wait for a step's last pass, and says so if not. The sizes are those of this process.
+
+        It goes by arithmetic, and not by the free memory, so that a resumed run decides alike.
+        """
+        held_bytes = 4 * (self.hosts.num_hosts - 1) * trained_entries
+        room = SHARE_FOR_STATE * installed_bytes(self.world.device, self.hosts.per_host)
+        is_short = self.hosts.in_any_process(held_bytes + copy_bytes + STATE_BYTES * trained_entries > room)
+        if is_short or not self.keeps_a_copy:
+            why = "would leave little memory" if self.keeps_a_copy else "are not kept under weight_bits=no_copy"
+            self.tell_once(EACH_PASS.format(reason=f"their sums, {readable_bytes(held_bytes)} in each process, {why}"))
+            return False
+        self.tell_once(f"note: the loop accumulates gradients. Their sums wait for a step's last pass, which takes "
+                       f"{readable_bytes(held_bytes)} in each process")  # fmt: skip
+        return True
+
+    # --- weights -------------------------------------------------------------------------------------------------------
+
+    def weight_block(self, rows: Sequence[Row], read: Callable[[], Sequence[Tensor]], is_exact: bool = False) -> WeightBlock:
+        """Returns a new block. ``read`` returns this process's shards, and ``is_exact`` overrides the setting of bits."""
+        return WeightBlock(self.hosts, rows, read, None if is_exact else self.of_weights, self.plan)
+
+    def check(self, blocks: Iterable[WeightBlock]) -> None:
+        """Lets all processes agree on the shards that have changed in any. It waits for a GPU, once for all ``blocks``."""
+        copied = [block for block in blocks if block.copy is not None]
+        if not copied:
+            return
+        flags = [block.find_writes() for block in copied]
+        written = torch.cat([each.to(flags[0].device) for each in flags]).cpu().split([len(each) for each in flags])
+        wishes = [block.wishes(each.tolist()) for block, each in zip(copied, written, strict=True)]
+        agreed = self.hosts.largest(torch.tensor([wish for each in wishes for wish in each], dtype=torch.uint8, device="cpu"))
+        for block, each in zip(copied, agreed.split([len(each) for each in wishes]), strict=True):
+            block.agree(each.tolist())
+        self._warn_of_forced_transfers(copied)
+
+    def _warn_of_forced_transfers(self, blocks: Sequence[WeightBlock]) -> None:
+        forced = [each for each in blocks if each.num_changes >= CHANGES_TO_NOTICE and 2 * each.num_forced > each.num_changes]
+        row_bytes = sum(each.forced_bytes / each.num_changes for each in forced)
+        if FORCED in self._told or row_bytes < max(1, NOTICEABLE_SHARE * sum(block.nbytes for block in blocks)):
+            return
+        self._told.add(FORCED)
+        assert self.of_weights is not None
+        from_a_host = row_bytes * self.hosts.per_host * (self.hosts.num_hosts - 1)
+        usual = from_a_host * self.of_weights.bits / (8 * forced[0].shards[0].dtype.itemsize)
+        if logs_for_host(self.world):
+            logger.warning(FORCED.format(forced=readable_bytes(round(from_a_host)), usual=readable_bytes(round(usual))))
+
+    def refresh(self, block: WeightBlock, own: Callable[[], Tensor]) -> Tensor:
+        """Returns the block's copy ``[H, nbytes]``, up to date as of the last :meth:`check`. ``own`` returns this row's bytes."""
+        block.allocate(self.world.device, watches=self.keeps_a_copy)
+        if block.is_stale:
+            self.hosts.across.run(partial(block.refresh, own()))
+        copy = block.copy
+        assert copy is not None
+        if not self.keeps_a_copy:
+            block.release()
+        return copy
+
+    def all_gather_(self, block: WeightBlock, buffer: Tensor, own: Tensor) -> None:
+        """Fills ``buffer [N, n]`` with all processes' shards, as the copy has them. ``own [n]`` may be a row of the buffer."""
+        self.gather_inside_(buffer.view(torch.uint8), self.refresh(block, lambda: own.view(torch.uint8)))
+
+    def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
+        """Fills ``buffer [N, n]`` with the ``rows [H, n]`` of this host's processes. Both are bytes."""
+
+        def gather() -> None:
+            with torch.inference_mode() if buffer.is_inference() else nullcontext():  # a lane's thread has no such mode
+                self.hosts.gather_inside_(*as_words(buffer, rows))
+
+        self.hosts.across.run(gather)
+
+    # --- states and messages -------------------------------------------------------------------------------------------
+
+    @property
+    def keeps_errors(self) -> bool:
+        return not isinstance(self._of_gradients.feedback, NoFeedback)
+
+    def state(self) -> dict[str, Tensor]:
+        """Returns this process's error feedback, by names that match only among the same processes. The copy is never saved."""
+        states = dict(self._restored)
+        for block in dict.fromkeys(self._gradients.values()):
+            states |= self._named_states(block)
+        return states
+
+    def restore(self, saved: Mapping[str, Tensor]) -> None:
+        """Restores :meth:`state`. Without a state for these processes, error feedback begins anew."""
+        self._gradients.clear()
+        self._holding.clear()
+        self._restored = {name: state.to("cpu", copy=True) for name, state in saved.items() if name.endswith(self._process)}
+        if len(self._restored) < len(saved):
+            self.tell_once("note: the processes have changed since the checkpoint, so error feedback begins anew")
+
+    @property
+    def _process(self) -> str:
+        return f" in process {self.world.rank} of {self.hosts.num_hosts} x {self.hosts.per_host}"
+
+    def _named_states(self, block: GradientBlock) -> dict[str, Tensor]:
+        return {f"{kind} of {block.shards[0].name}{self._process}": state for kind, state in block.states.items()}
+
+    def _restore(self, block: GradientBlock) -> None:
+        live = self._named_states(block)
+        suffix = f" of {block.shards[0].name}{self._process}"
+        saved = {name: self._restored.pop(name) for name in list(self._restored) if name.endswith(suffix)}
+        if {name: state.shape for name, state in saved.items()} == {name: state.shape for name, state in live.items()}:
+            copy_each_(list(live.values()), [saved[name] for name in live])
+        elif saved:
+            self.tell_once("note: the checkpoint's error feedback is of another strategy or model, so it begins anew")
+
+    def description(self, copy_bytes: int) -> str:
+        """Says what travels between the hosts, and what a process needs for its part of the copy."""
+        hosts = self.hosts
+        gradients = (
+            f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._of_gradients.compressor)
+        )
+        if self.keeps_errors:
+            gradients += f" with error feedback ({self._of_gradients.feedback.name})"
+        weights = "weights travel exactly in every gather, because no copy of them is kept"
+        if self.keeps_a_copy:
+            how = "exactly" if self.of_weights is None else f"as differences {_in_bits(self.of_weights)}"
+            weights = (f"weights travel once in a step, {how}. Their copy takes {readable_bytes(copy_bytes)} in each process; "
+                       "strategy.weight_bits=no_copy saves that memory")  # fmt: skip
+        kind = "hosts" if self.world.hosts.are_several and self.world.hosts.workers_here == hosts.per_host else "groups"
+        return (f"the model stays sharded over {self.world.size} processes in {hosts.num_hosts} {kind}. Between those, gradients "
+                f"travel {gradients}, and {weights}")  # fmt: skip
+
+    def tell_once(self, text: str) -> None:
+        if text not in self._told and logs_for_host(self.world):
+            logger.info("%s", text)
+        self._told.add(text)
+
+
+def _for_gradients(config: InGroupsConfig) -> CompressedMeanConfig:
+    """Returns the compressor and the feedback for gradients."""
+    if isinstance(config, DDPCastConfig):
+        return CompressedMeanConfig(compressor=Cast(dtype=config.dtype), feedback=NoFeedback())
+    assert isinstance(config, CompressedMeanConfig)
+    if packing_for(config) is not Packing.TILES:
+        return config
+    assert isinstance(config.compressor, RowColumn)
+    return config.model_copy(update={"compressor": RowColumnInTiles(bits=config.compressor.bits)})
+
+
+def _in_bits(compressor: Compressor) -> str:
+    if not isinstance(compressor, RowColumn):
+        return f"compressed by {compressor}"
+    return "in 1 bit" if compressor.bits == 1 else f"in {compressor.bits} bits"

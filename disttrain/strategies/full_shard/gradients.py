@@ -1,0 +1,168 @@
+"""Brings the gradients of a full shard to their owners. Each host adds its own first, and compresses each sum once.
+
+A host's sum for its own processes is not compressed at all. Error feedback is that of ``CompressedMean``, in which each of the
+other hosts counts as one worker: this process keeps a local state for every row that it sends, and the shared state of the rows
+that it receives.
+"""
+
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.compact_error import CODE, CompactEF14
+from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.reducers import Delivery, Gather
+from disttrain.compression.row_column import on_gpu
+from disttrain.core.parameters import Layout, Unit
+from disttrain.strategies.full_shard.hosts import HostGroups
+from disttrain.strategies.full_shard.messages import Message, Planner, Range, Row
+from disttrain.worlds.stacked_world import StackedWorld
+from disttrain.worlds.weighing import rank_ordered_mean
+
+
+class _OtherHosts(StackedWorld):
+    """A world whose rows are this host's sums for the other hosts. Its collectives return their sums for this process."""
+
+    def __init__(self, hosts: HostGroups) -> None:
+        super().__init__(hosts.num_hosts - 1)
+        self._hosts = hosts
+
+    def _gather(self, x: Tensor) -> Tensor:
+        return self._hosts.to_owners(x)[None]
+
+    def _mean(self, x: Tensor) -> Tensor:
+        return rank_ordered_mean(self._hosts.to_owners(x))[None]
+
+
+class _MeanAtTheOwner(CompressedMean):
+    """Keeps new states only if all hosts do. A sender sees other payloads than its receivers, and their states must match."""
+
+    def __init__(self, config: CompressedMeanConfig, hosts: HostGroups) -> None:
+        super().__init__(config)
+        self._hosts = hosts
+
+    def _is_kept(self, received: Delivery) -> Tensor | None:
+        is_kept = super()._is_kept(received)
+        if is_kept is None:
+            return None
+        return self._hosts.across.gather(is_kept.view(1, -1))[0].all(0).view(is_kept.shape)
+
+
+class GradientBlock:
+    """The gradients of parameters that a library reduces together. All processes must make the same calls.
+
+    Args:
+        rows: the shards of each process that ``hosts.owners`` lists.
+        like: gives the gradients' dtype and device.
+    """
+
+    def __init__(
+        self, hosts: HostGroups, rows: Sequence[Row], config: CompressedMeanConfig, plan: Planner, like: Tensor, seed: int
+    ) -> None:
+        self._hosts = hosts
+        self.shards = rows[hosts.host]
+        self._warmup_steps: int = getattr(config, "warmup_steps", 0)
+        self._columns = dict(zip((shard.name for shard in self.shards), _slices_of(self.shards), strict=True))
+        self._numel = sum(shard.numel for shard in self.shards)
+        ranges = tuple(tuple(Range.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
+        self._messages = plan(ranges, config.compressor)
+        self._units = _units_of(self._messages)
+        units = tuple(unit for message in self._units for unit in message)
+        self._mean = _MeanAtTheOwner(config, hosts)
+        seed += zlib.crc32(f"{self.shards[0].name} from {hosts.owners[hosts.host]}".encode())
+        layout = Layout(units, sum(unit.numel for unit in units))
+        self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=Gather(config.compressor))
+        self._prepare_kernels(like)
+        self._held: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
+        self._held_names: set[str] = set()
+
+    def _prepare_kernels(self, like: Tensor) -> None:
+        rule = self._mean.feedback
+        geometries = [geometry for message in self._messages for bundle in message for geometry in bundle.geometries]
+        if isinstance(rule, CompactEF14):
+            geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
+        on_gpu.prepare(like.device, geometries, like.dtype, rule.local if rule.recurrence is not None else ())
+
+    @property
+    def states(self) -> Mapping[str, Tensor]:
+        """The live tensors that a checkpoint needs."""
+        mean = self._mean
+        if mean.is_stateless and not self._warmup_steps and not mean.compressor.is_random:
+            return {}
+        return mean.shared | mean.local
+
+    @property
+    def holds_sums(self) -> bool:
+        return self._held is not None
+
+    def add_received_(self, own: Tensor, others: Tensor, loss_scale: Tensor | float | None) -> None:
+        """Sends this host's sums ``others [H - 1, n]``, which it may overwrite, and adds the other hosts' to ``own [n]``."""
+        hosts = self._hosts
+        mean = self._mean
+        is_compressed = int(mean.exchanges) >= self._warmup_steps
+        for message, units in zip(self._messages, self._units, strict=True):
+            vectors = [bundle.read(others, hosts.other_hosts).to(mean.dtype) for bundle in message]
+            if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
+                torch._foreach_div_(vectors, loss_scale)
+            if is_compressed:
+                means = mean.exchange_update(mean.world, units, vectors, overwrites=True).vectors
+            else:
+                means = mean.exchange_plainly(mean.world, units, vectors).vectors
+            for bundle, received in zip(message, means, strict=True):
+                if loss_scale is not None and not mean.is_stateless:
+                    received = received * loss_scale
+                total = bundle.read(own[None], [hosts.host]).add(received, alpha=hosts.num_hosts - 1)
+                bundle.write(own[None], [hosts.host], total)
+        mean.advance()
+
+    # --- sums that wait for the step's last pass -----------------------------------------------------------------------
+
+    def hold(self, others: Tensor, names: Sequence[str]) -> None:
+        """Adds to the sums that wait. ``others`` has only the shards with these ``names``."""
+        if self._held is None:
+            self._held = others.new_zeros(len(others), self._numel, dtype=self._mean.dtype)
+        self._held_names.update(names)
+        if len(names) == len(self.shards):
+            self._held += others
+            return
+        targets = [self._held[:, self._columns[name]] for name in names]
+        torch._foreach_add_(targets, others.split([target.shape[1] for target in targets], dim=1))
+
+    def send_held(self, loss_scale: Tensor | float | None) -> dict[str, Tensor]:
+        """Sends the sums that wait, and returns those of the other hosts, by the name of each shard that had any."""
+        assert self._held is not None
+        received = self._held.new_zeros(self._numel)
+        self.add_received_(received, self._held, loss_scale)
+        by_name = {name: received[columns] for name, columns in self._columns.items() if name in self._held_names}
+        self.drop_held()
+        return by_name
+
+    def drop_held(self) -> None:
+        self._held = None
+        self._held_names = set()
+
+    def has_all(self, shards: Collection[object]) -> bool:
+        return set(shards) <= set(self.shards)
+
+
+def _offsets_of(row: Row) -> list[int]:
+    return list(accumulate((shard.numel for shard in row), initial=0))[:-1]
+
+
+def _slices_of(row: Row) -> list[slice]:
+    return [slice(offset, offset + shard.numel) for offset, shard in zip(_offsets_of(row), row, strict=True)]
+
+
+def _units_of(messages: Sequence[Message]) -> list[list[Unit]]:
+    """Presents each bundle to ``CompressedMean`` as a parameter."""
+    units: list[list[Unit]] = []
+    offset = 0
+    for message in messages:
+        units.append([])
+        for bundle in message:
+            units[-1].append(Unit(f"bundle at {offset}", bundle.shape, offset))
+            offset += units[-1][-1].numel
+    return units

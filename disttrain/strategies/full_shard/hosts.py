@@ -1,0 +1,107 @@
+"""The collectives of a full shard: inside a host, and between the processes that have the same local rank on all hosts.
+
+There are H hosts of G processes, and N = H · G. A library's buffer ``[N, n]`` has a row of n entries for each process. The
+process with local rank g handles the H rows of the processes with local rank g, one on each host.
+"""
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from disttrain.worlds.part_owners import in_groups
+from disttrain.worlds.world import World
+
+CHUNK_BYTES = 2**27
+"""A collective inside a host takes about so much of a buffer at a time. It needs that much temporary memory."""
+ALIGNED_ENTRIES = 16
+"""Chunks with a multiple of these entries are aligned for nccl, in any dtype."""
+
+
+class HostGroups:
+    """Divides a ``world`` into hosts of ``per_host`` consecutive processes. All processes must make the same calls.
+
+    Attributes:
+        inside: the lane of this host's processes.
+        across: the lane of the processes with this local rank, one on each host.
+        host: the number of this host.
+    """
+
+    def __init__(self, world: World, per_host: int) -> None:
+        owners = in_groups(world, per_host, num_parts=per_host, in_step=True)
+        [self.inside] = owners.inside
+        [self.across] = owners.across.values()
+        self.per_host = per_host
+        self.num_hosts = world.size // per_host
+        self.host, self.local_rank = divmod(world.rank, per_host)
+
+    @property
+    def owners(self) -> range:
+        """The ranks of the processes whose rows this process handles."""
+        return range(self.local_rank, self.num_hosts * self.per_host, self.per_host)
+
+    @property
+    def other_hosts(self) -> list[int]:
+        return [host for host in range(self.num_hosts) if host != self.host]
+
+    def sum_inside_(self, own: Tensor, buffer: Tensor, factor: float) -> Tensor:
+        """Adds the ``buffer [N, n]`` of this host's processes, and multiplies the sums by ``factor``.
+
+        This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
+        memory.
+        """
+        by_local_rank = self._by_local_rank(buffer)
+        others = buffer[: self.num_hosts - 1]
+        for columns in _chunks(buffer):
+            rows = by_local_rank[..., columns]
+            if self.per_host > 1:
+                rows = self.inside.scatter_mean(rows.reshape(1, self.per_host, -1))
+            sums = rows.reshape(self.num_hosts, -1) * (factor * self.per_host)
+            own[columns] = sums[self.host]
+            others[:, columns] = self.without_own(sums)
+        return others
+
+    def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
+        """Fills ``buffer [N, n]`` with the ``rows [H, n]`` of this host's processes."""
+        by_local_rank = self._by_local_rank(buffer)
+        if self.per_host == 1:
+            buffer.copy_(rows)
+            return
+        for columns in _chunks(buffer):
+            gathered = self.inside.gather(rows[:, columns].reshape(1, -1))
+            by_local_rank[..., columns] = gathered.view(self.per_host, self.num_hosts, -1)
+
+    def to_owners(self, rows: Tensor) -> Tensor:
+        """Sends each other host its row of ``rows [H - 1, b]``, and returns the rows that they have for this process."""
+        with_own = torch.cat([rows[: self.host], rows[:1], rows[self.host :]])  # the row for this host is not sent
+        return self.without_own(self.across.transpose(with_own[None])[0])
+
+    def without_own(self, rows: Tensor) -> Tensor:
+        """Returns ``rows [H, b]`` without this host's."""
+        if self.host == 0:
+            return rows[1:]
+        if self.host == self.num_hosts - 1:
+            return rows[:-1]
+        return torch.cat([rows[: self.host], rows[self.host + 1 :]])
+
+    def largest(self, values: Tensor) -> Tensor:
+        """Returns the maximum of a few ``values [k]`` over all processes."""
+        for lane in (self.inside, self.across):
+            if lane.size > 1:
+                values = lane.gather(values[None])[0].amax(0)
+        return values
+
+    def in_any_process(self, is_true: bool) -> bool:
+        return bool(self.largest(torch.tensor([is_true], dtype=torch.uint8, device="cpu")))
+
+    def _by_local_rank(self, buffer: Tensor) -> Tensor:
+        """Returns a view ``[G, H, n]``."""
+        return buffer.view(self.num_hosts, self.per_host, buffer.shape[1]).transpose(0, 1)
+
+
+def _chunks(buffer: Tensor) -> Iterator[slice]:
+    """Divides a buffer's columns into about equal ranges."""
+    columns = buffer.shape[1]
+    num_chunks = max(1, -(-buffer.nbytes // CHUNK_BYTES))
+    width = max(1, -(-columns // (num_chunks * ALIGNED_ENTRIES))) * ALIGNED_ENTRIES
+    return (slice(start, start + width) for start in range(0, columns, width))
