@@ -45,15 +45,6 @@ def joined(tensors: Sequence[Tensor]) -> Tensor:
     return tensors[0] if len(tensors) == 1 else torch.cat(list(tensors), dim=-1)
 
 
-def as_words(*tensors: Tensor) -> list[Tensor]:
-    """Views tensors of bytes in the widest integers that all allow. Kernels then handle up to 8 bytes at a time."""
-    sizes = [size for each in tensors for size in (each.shape[-1], each.storage_offset(), *each.stride()[:-1])]
-    if not all(each.numel() for each in tensors):
-        return list(tensors)
-    dtype = next(each for each in (torch.int64, torch.int32, torch.uint8) if all(size % each.itemsize == 0 for size in sizes))
-    return [each.view(dtype) for each in tensors]
-
-
 def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copies with one call for each pair of dtypes. On CUDA, torch 2.9 writes all targets of a call as the first one's dtype."""
     pairs: dict[tuple[torch.dtype, torch.dtype], list[tuple[Tensor, Tensor]]] = {}

@@ -31,7 +31,7 @@ from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.process_groups import FOR_LANES, keep_for, new_group, shared_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
-from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
+from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes, transpose_wire_bytes
 from disttrain.worlds.world import CPU, InFlight, Lane, World, members_of
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
@@ -125,6 +125,27 @@ class TorchWorld(World):
             return x
 
         return future.then(finish)
+
+    def gather_into_(self, rows: Tensor, own: Tensor) -> None:
+        """Fills ``rows [size, b]`` with each worker's ``own [b]``, by the backend's all-gather. Both must be contiguous."""
+        self._in_place("gather", partial(_all_gather, rows.view(-1), own), own, rows)
+
+    def scatter_sum_into_(self, own: Tensor, rows: Tensor) -> None:
+        """Fills ``own [b]`` with the sum of the rows that all workers have for this one, by the backend's reduce-scatter."""
+        self._in_place("scatter_sum", partial(_reduce_scatter, own, rows.view(-1)), rows, rows)
+
+    def _in_place(self, name: str, collective: Callable[..., object], sent: Tensor, rows: Tensor) -> None:
+        """Runs a collective that needs no memory of its own on a GPU, and counts it as a ring."""
+
+        def call() -> Tensor:
+            self._check_order(name, rows)
+            wire_bytes = transpose_wire_bytes(rows.nbytes, self.size)
+            self.traffic.add(sent.nbytes, wire_bytes, self.hosts.in_a_ring(wire_bytes))
+            collective(group=self._group(rows))
+            return rows.new_empty(0)  # a job's result may share no memory
+
+        call.__qualname__ = name
+        self._blocking(call)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         """Creates a gloo group, which has 3 threads, for the members ``ranks`` of this world; None: all."""

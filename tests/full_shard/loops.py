@@ -17,7 +17,7 @@ from disttrain.core.dtensors import reshard, shard_of
 from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.driver.full_shard.weights import served_weights
 from disttrain.integrations.choice import chosen
-from disttrain.strategies.full_shard import hosts, messages, weights
+from disttrain.strategies.full_shard import messages, weights
 from disttrain.worlds.traffic import Traffic
 from tests.integrations.fixed_sites import weights_of
 from tests.optim.sharded_modules import mesh_of
@@ -34,8 +34,7 @@ def on_hosts_of(size):
 @contextmanager
 def small_messages():
     """Lets a small block have several messages and chunks."""
-    exact = patch.object(weights, "CHUNK_BYTES", 2**11)
-    with patch.object(messages, "MOST_ENTRIES", 2**11), patch.object(hosts, "CHUNK_BYTES", 2**12), exact:
+    with patch.object(messages, "MOST_ENTRIES", 2**11), patch.object(weights, "CHUNK_BYTES", 2**11):
         yield
 
 

@@ -162,6 +162,7 @@ def test_a_program_has_a_race_unless_it_is_careful(program):
 
 WHOLE = Case(gpus=2, strategy="quantized", bucket_cap_mb=4)
 SHARDED = Case(gpus=2, strategy="quantized", sharded=True)
+FULL = replace(SHARDED, full_shard=True)
 ACCUMULATING = {"micro_batches": 2, "clips": True}
 SCALED = ACCUMULATING | {"scaler": True}
 DELAYED = {"settings": {"bits": 2, "delay": 1}}
@@ -192,6 +193,10 @@ ROUTES = {
     "FSDP's backward with accumulation": (replace(SHARDED, strategy="econtrol", hosts=4, **ACCUMULATING), "FSDPRoute"),
     "FSDP's backward without a driver": (replace(SHARDED, without_driver=True, **ACCUMULATING), "FSDPRoute"),
     "FSDP's own all-reduce": (replace(SHARDED, strategy="ddp"), "OwnAllReduce"),
+    "a full shard": (FULL, "FullShardRoute"),
+    "a full shard with accumulation": (replace(FULL, strategy="econtrol", hosts=4, **ACCUMULATING), "FullShardRoute"),
+    "a full shard without a driver": (replace(FULL, without_driver=True, kernels=True, **ACCUMULATING), "FullShardRoute"),
+    "a full shard without a copy": (replace(FULL, gpus=1, settings={"weight_bits": "no_copy"}), "FullShardRoute"),
     "the relay in the step": (SHARDED, "_RelayedRoute"),
     "the relay with the delay": (replace(SHARDED, **DELAYED), "DelayedRoute _RelayedRoute"),
     "the delay": (replace(WHOLE, **DELAYED), "DelayedRoute StepRoute"),
@@ -310,6 +315,8 @@ LARGER = {
     "Llama-1B on one host": Case("llama-1b", hosts=1, strategy="quantized", without_driver=True),
     "Llama-8B, sharded": Case("llama-8b", strategy="quantized", sharded=True),
     "Llama-8B, sharded, with the delay": Case("llama-8b", hosts=8, strategy="quantized", sharded=True, **DELAYED),
+    "Llama-8B over all hosts": Case("llama-8b", strategy="quantized", sharded=True, full_shard=True, kernels=True),
+    "COSMOS over all hosts": replace(FULL, optimizer="cosmos"),
     "LoRA": Case("lora", strategy="quantized"),
     "Muon with the delay": replace(WHOLE, optimizer="muon", **DELAYED),
     "COSMOS on shards": replace(SHARDED, optimizer="cosmos"),

@@ -23,7 +23,7 @@ from disttrain.compression.tiles.compressor import RowColumnInTiles
 from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
-from disttrain.core.tensors import as_words, copy_each_
+from disttrain.core.tensors import copy_each_
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
 from disttrain.strategies.full_shard.gradients import GradientBlock
 from disttrain.strategies.full_shard.hosts import HostGroups
@@ -222,7 +222,7 @@ class FullShard:
 
         def gather() -> None:
             with torch.inference_mode() if buffer.is_inference() else nullcontext():  # a lane's thread has no such mode
-                self.hosts.gather_inside_(*as_words(buffer, rows))
+                self.hosts.gather_inside_(buffer, rows)
 
         self.hosts.across.run(gather)
 

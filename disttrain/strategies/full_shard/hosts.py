@@ -4,18 +4,12 @@ There are H hosts of G processes, and N = H · G. A library's buffer ``[N, n]`` 
 process with local rank g handles the H rows of the processes with local rank g, one on each host.
 """
 
-from collections.abc import Iterator
-
 import torch
 from torch import Tensor
 
 from disttrain.worlds.part_owners import in_groups
+from disttrain.worlds.torch_world import TorchLane
 from disttrain.worlds.world import World
-
-CHUNK_BYTES = 2**27
-"""A collective inside a host takes about so much of a buffer at a time. It needs that much temporary memory."""
-ALIGNED_ENTRIES = 16
-"""Chunks with a multiple of these entries are aligned for nccl, in any dtype."""
 
 
 class HostGroups:
@@ -29,7 +23,9 @@ class HostGroups:
 
     def __init__(self, world: World, per_host: int) -> None:
         owners = in_groups(world, per_host, num_parts=per_host, in_step=True)
-        [self.inside] = owners.inside
+        [inside] = owners.inside
+        assert isinstance(inside, TorchLane)
+        self.inside = inside
         [self.across] = owners.across.values()
         self.per_host = per_host
         self.num_hosts = world.size // per_host
@@ -47,29 +43,28 @@ class HostGroups:
     def sum_inside_(self, own: Tensor, buffer: Tensor, factor: float) -> Tensor:
         """Adds the ``buffer [N, n]`` of this host's processes, and multiplies the sums by ``factor``.
 
-        This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
-        memory.
+        This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, which may lie in
+        the buffer's memory.
         """
-        by_local_rank = self._by_local_rank(buffer)
-        others = buffer[: self.num_hosts - 1]
-        for columns in _chunks(buffer):
-            rows = by_local_rank[..., columns]
-            if self.per_host > 1:
-                rows = self.inside.scatter_mean(rows.reshape(1, self.per_host, -1))
-            sums = rows.reshape(self.num_hosts, -1) * (factor * self.per_host)
-            own[columns] = sums[self.host]
-            others[:, columns] = self.without_own(sums)
+        others = buffer[: self.num_hosts - 1] if self.per_host == 1 else buffer.new_empty(self.num_hosts - 1, buffer.shape[1])
+        sums = [*others[: self.host], own, *others[self.host :]]
+        for total, rows in zip(sums, buffer.split(self.per_host), strict=True):
+            if self.per_host == 1:
+                torch.mul(rows[0], factor, out=total)
+            else:
+                self.inside.scatter_sum_into_(total, rows)
+        if self.per_host > 1 and factor != 1:
+            own.mul_(factor)
+            others.mul_(factor)
         return others
 
     def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
         """Fills ``buffer [N, n]`` with the ``rows [H, n]`` of this host's processes."""
-        by_local_rank = self._by_local_rank(buffer)
         if self.per_host == 1:
             buffer.copy_(rows)
             return
-        for columns in _chunks(buffer):
-            gathered = self.inside.gather(rows[:, columns].reshape(1, -1))
-            by_local_rank[..., columns] = gathered.view(self.per_host, self.num_hosts, -1)
+        for of_a_host, row in zip(buffer.split(self.per_host), rows, strict=True):
+            self.inside.gather_into_(of_a_host, row)
 
     def to_owners(self, rows: Tensor) -> Tensor:
         """Sends each other host its row of ``rows [H - 1, b]``, and returns the rows that they have for this process."""
@@ -93,15 +88,3 @@ class HostGroups:
 
     def in_any_process(self, is_true: bool) -> bool:
         return bool(self.largest(torch.tensor([is_true], dtype=torch.uint8, device="cpu")))
-
-    def _by_local_rank(self, buffer: Tensor) -> Tensor:
-        """Returns a view ``[G, H, n]``."""
-        return buffer.view(self.num_hosts, self.per_host, buffer.shape[1]).transpose(0, 1)
-
-
-def _chunks(buffer: Tensor) -> Iterator[slice]:
-    """Divides a buffer's columns into about equal ranges."""
-    columns = buffer.shape[1]
-    num_chunks = max(1, -(-buffer.nbytes // CHUNK_BYTES))
-    width = max(1, -(-columns // (num_chunks * ALIGNED_ENTRIES))) * ALIGNED_ENTRIES
-    return (slice(start, start + width) for start in range(0, columns, width))

@@ -17,10 +17,12 @@ from disttrain.compression.base import Compressor, ceil_div, is_finite
 from disttrain.compression.row_column import on_gpu
 from disttrain.core.batching import in_batches
 from disttrain.core.tensors import copy_each_, joined
-from disttrain.strategies.full_shard.hosts import CHUNK_BYTES, HostGroups
+from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Message, Planner, Range, Ranges, Row
 from disttrain.strategies.full_shard.writes import Checksums
 
+CHUNK_BYTES = 2**26
+"""An exact transfer takes about so much of a copy at a time. It needs that much temporary memory."""
 ROW_ALIGNMENT = 16
 """Rows of bytes are padded to a multiple of this, so that they can be viewed in any dtype."""
 

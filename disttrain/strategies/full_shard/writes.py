@@ -5,8 +5,6 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from disttrain.core.tensors import as_words
-
 PERIOD = 61
 """Every so many words go into the same sum. It is a prime, so that rows which swap their places change the sums too."""
 
@@ -42,10 +40,18 @@ def _checksum_(out: Tensor, tensor: Tensor, device: torch.device) -> None:
     """Writes sums that wrap around, in one pass and one launch. The windows overlap, so that the last ends with the tensor."""
     if not tensor.numel():
         return
-    [words] = as_words(tensor.view(torch.uint8))
+    words = _as_words(tensor.view(torch.uint8))
     width = min(len(words), PERIOD + len(words) % PERIOD)
     windows = words.unfold(0, width, PERIOD)
     if windows.device == device:
         torch.sum(windows, 0, dtype=torch.int64, out=out[:width])
     else:  # the program has moved its shards
         out[:width] = windows.sum(0, dtype=torch.int64)
+
+
+def _as_words(data: Tensor) -> Tensor:
+    """Views bytes as the widest integers that their address and length allow. A kernel then reads up to 8 bytes at a time."""
+    fitting = (
+        each for each in (torch.int64, torch.int32) if len(data) % each.itemsize == data.storage_offset() % each.itemsize == 0
+    )
+    return data.view(next(fitting, torch.uint8))

@@ -5,6 +5,7 @@
     python -m simulations.benchmarks.gpu_step counts --hosts 8     launches, reads and bytes
     python -m simulations.benchmarks.gpu_step memory --gpus 1      the peak above DDP's, for Llama-1B
     python -m simulations.benchmarks.gpu_step reserved             reserved memory and communicators, beside torch's
+    python -m simulations.benchmarks.gpu_step full-shard           quantized beside torch, for Llama-8B and 70B over all hosts
     python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
     python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
     python -m simulations.benchmarks.gpu_step models               quantized beside torch, for eight models in six clusters
@@ -30,7 +31,7 @@ import yaml
 
 from simulations.benchmarks.gpu_step import picture, tables
 from simulations.benchmarks.gpu_step.cards import CARDS
-from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, TORCHS_MUON, Case
+from simulations.benchmarks.gpu_step.case import PLAIN_DDP, TORCH, TORCH_IN_HOSTS, TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.cells import CELLS, Step, measure_cells
 from simulations.benchmarks.gpu_step.client import LINKS, CaseFailed, measure, sanitize
 from simulations.benchmarks.gpu_step.results import Result
@@ -39,11 +40,13 @@ from simulations.shared.architectures import ARCHITECTURES
 from simulations.shared.places import RESULTS, ROOT
 from tests.history import HistoryError, extract
 
-TABLES = ("times", "counts", "memory", "reserved", "rounds", "pcie", "models", "optimizers")
+TABLES = ("times", "counts", "memory", "reserved", "full-shard", "rounds", "pcie", "models", "optimizers")
 PICTURE = RESULTS / "gpu_step.png"
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
 """The models of the two tables, and whether they are sharded."""
+OVER_ALL_HOSTS = {"llama-8b": 2, "llama-70b": 4}
+"""The models of the full shard's table, and their hosts."""
 WEIGHED = [("quantized", {}), ("quantized", {"bits": 2}), ("econtrol", {}), ("quantized", {"bits": 2, "delay": 1})]
 """The strategies and settings of the table of memory."""
 ON_PCIE = [(PLAIN_DDP, {}), (TORCH, {}), ("ddp_cast", {}), ("quantized", {}), ("quantized", {"bits": 2})]
@@ -79,11 +82,13 @@ def new_parser() -> argparse.ArgumentParser:
     add("--cells", nargs="+", choices=CELLS, help="its columns: hosts x GPUs @ Gbit/s, or 8 GPUs on PCIe @ GB/s; default: all")
     add("--without-torch", action="store_true", help="leaves plain DDP and the bf16 hook out of that table")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
+    add("--full-shard", action="store_true", help="shards it over all hosts")
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
     add("--sanitize", action="store_true", help="looks for races between the streams of a single case")
     add(
         "--strategy",
-        help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}; default: econtrol, but quantized for models",
+        help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}; default: econtrol, but quantized for "
+        "models and full-shard",
     )
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
@@ -112,7 +117,7 @@ def case_of(options: argparse.Namespace, model: str, sharded: bool, hosts: int) 
     given = {field.name: getattr(options, field.name, None) for field in fields(Case)}
     given |= {"settings": dict(options.settings), "optimizer_settings": dict(options.optimizer_settings)}
     given["card"] = options.card or Case.card
-    given["strategy"] = options.strategy or ("quantized" if options.what == "models" else Case.strategy)
+    given["strategy"] = options.strategy or ("quantized" if options.what in ("models", "full-shard") else Case.strategy)
     if sharded and options.what not in MODELS:  # these are for a table's whole models
         given |= {"bucket_cap_mb": None, "product_builds_ddp": False}
     return Case(**(given | {"model": model, "sharded": sharded, "hosts": hosts}))
@@ -134,7 +139,9 @@ def warn_unless_steady(name: str, result: Result) -> None:
 def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
     if options.what in MODELS:
         for hosts in options.hosts or [2]:
-            result = measured(case_of(options, options.what, options.sharded, hosts), options.links, checkout)
+            result = measured(
+                case_of(options, options.what, options.sharded or options.full_shard, hosts), options.links, checkout
+            )
             yield from tables.summary(result)
             yield from tables.explanation(result) if options.explain else ()
             if options.sanitize:
@@ -151,6 +158,10 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
     if options.what == "reserved":
         cases = [case_of(options, *model, hosts) for model in TIMED for hosts in options.hosts or [2]]
         yield tables.reserved_table([with_baselines(case, options.links, checkout) for case in cases])
+    if options.what == "full-shard":
+        clusters = [(model, hosts) for model, usual in OVER_ALL_HOSTS.items() for hosts in options.hosts or [usual]]
+        cases = [replace(case_of(options, model, True, hosts), full_shard=True) for model, hosts in clusters]
+        yield tables.full_shard_table([beside_torchs_full_shard(case, options.links, checkout) for case in cases])
     if options.what == "rounds":
         rows = [
             in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
@@ -194,6 +205,12 @@ def with_baselines(case: Case, links: Iterable[int], checkout: Path) -> tuple[Re
     return ours, by_torch, None if case.sharded else measured(replace(by_torch.case, strategy=PLAIN_DDP), links, checkout)
 
 
+def beside_torchs_full_shard(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result, Result]:
+    ours = measured(case, links, checkout)
+    by_torch = measured(torch_alone(case), links, checkout)
+    return ours, by_torch, measured(replace(by_torch.case, strategy=TORCH_IN_HOSTS), links, checkout)
+
+
 def on_pcie(case: Case, card: str | None, checkout: Path) -> Iterator[list[Result]]:
     """Yields the results of each strategy, on that ``card`` or on each without NVLink. On one host, any link will do."""
     cards = [card] if card else [name for name, each in CARDS.items() if each.bus_bytes_per_second]
@@ -234,13 +251,13 @@ def torch_alone(case: Case) -> Case:
 def main() -> None:
     parser = new_parser()
     options = parser.parse_args()
-    if options.what not in MODELS and (options.sharded or options.explain or options.sanitize):
-        parser.error("--sharded, --explain and --sanitize are for a single case: name its model, such as llama-1b")
+    if options.what not in MODELS and (options.sharded or options.full_shard or options.explain or options.sanitize):
+        parser.error("--sharded, --full-shard, --explain and --sanitize are for a single case: name its model, such as llama-1b")
     if options.what != "models" and (options.models or options.cells or options.without_torch):
         parser.error("--models, --cells and --without-torch are for the table of models: begin with the word models")
     if options.what == "models" and (options.hosts or options.pcie or options.gpus != Case.gpus or options.links != LINKS):
         parser.error("the table of models has its own clusters: give --cells in place of --hosts, --gpus, --links and --pcie")
-    if options.what in ("picture", "reserved") and not options.links:
+    if options.what in ("picture", "reserved", "full-shard") and not options.links:
         parser.error(f"{options.what} needs at least one link: give --links a value, or leave it out")
     with tempfile.TemporaryDirectory() as scratch:
         try:

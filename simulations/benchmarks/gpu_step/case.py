@@ -9,7 +9,9 @@ from simulations.benchmarks.gpu_step.shapes import MODELS, Shapes
 from simulations.shared.architectures import Architecture
 
 TORCH = "torch"
-"""In place of a strategy: torch alone, in bf16. That is DDP with ``bf16_compress_hook``, or hybrid FSDP."""
+"""In place of a strategy: torch alone, in bf16. That is DDP with ``bf16_compress_hook``, or FSDP."""
+TORCH_IN_HOSTS = "torch-in-hosts"
+"""In place of a strategy: torch's full shard with ``reshard_after_forward=gpus``, so that backward gathers inside each host."""
 PLAIN_DDP = "torch-fp32"
 """In place of a strategy: torch's DDP, which averages in float32."""
 TORCHS_MUON = "torch-muon"
@@ -24,10 +26,12 @@ class Case:
 
     Attributes:
         model: a name in ``MODELS``, or shapes.
-        sharded: whether ``fully_shard`` divides each block, and then the root, over a hybrid mesh. Otherwise the model is in DDP.
+        sharded: whether ``fully_shard`` divides each block, and then the root. Otherwise the model is in DDP.
+        full_shard: whether a sharded model is divided over all hosts. Otherwise its mesh is hybrid.
         settings: those of the strategy, as ``attach`` takes them. A delay begins after the first step.
         optimizer: ``adamw`` for torch's fused one, ``TORCHS_MUON``, or a config's optimizer. It gets ``optimizer_settings``.
-        micro_batches: the passes that share the step's computing. All but the last run without the gradients' sync.
+        micro_batches: the passes that share the step's computing. All but the last run without the gradients' sync,
+            or under a full shard without ``set_requires_all_reduce``.
         scaler: whether the loop has a GradScaler.
         clips: whether the loop calls ``clip_grad_norm_`` before the optimizer's step.
         bucket_cap_mb: that of the script's DDP; None for torch's default.
@@ -61,6 +65,7 @@ class Case:
     pcie: float | None = None
     card: str = "H100"
     kernels: bool = False
+    full_shard: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
@@ -76,6 +81,10 @@ class Case:
             raise ValueError(f"pcie is a bandwidth in GB/s, and must be above 0, got {self.pcie}")
         if self.sharded and isinstance(self.shapes, Architecture):
             raise ValueError(f"{self.model} has no blocks to shard: leave it whole, or take a model like llama-1b")
+        if self.full_shard and not self.sharded:
+            raise ValueError("a full shard is sharded: set sharded too")
+        if self.strategy == TORCH_IN_HOSTS and not (self.full_shard and self.hosts > 1 and self.gpus > 1):
+            raise ValueError(f"{TORCH_IN_HOSTS} needs a full shard, and several hosts of several GPUs: take {TORCH}")
         if self.strategy == PLAIN_DDP and self.sharded:
             raise ValueError(f"a sharded model is in no DDP: take {TORCH} in place of {PLAIN_DDP}")
         if self.is_torch_alone and (self.settings or self.product_builds_ddp):
@@ -101,7 +110,14 @@ class Case:
 
     @property
     def is_torch_alone(self) -> bool:
-        return self.strategy in (TORCH, PLAIN_DDP)
+        return self.strategy in (TORCH, TORCH_IN_HOSTS, PLAIN_DDP)
+
+    @property
+    def num_shards(self) -> int:
+        """The number of GPUs among which the model is divided."""
+        if self.full_shard:
+            return self.hosts * self.gpus
+        return self.gpus if self.sharded else 1
 
     @property
     def is_delayed(self) -> bool:

@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NamedTuple
 
 from simulations.benchmarks.gpu_step.case import WARM_UP_STEPS, Case
@@ -83,7 +84,7 @@ class Times:
 
     Attributes:
         limit_seconds: the step if coding and all messages inside a host are free, and the link is busy from the start of the
-            last backward pass.
+            last backward pass. Under a full shard, it carries the weights during the first forward pass too.
         link_seconds: what the link needs for the step's bytes.
         gpu_seconds: by owner, what the kernels need of the GPU.
         host_seconds: by thread, its work.
@@ -176,7 +177,7 @@ def result_of(case: Case, trace: Trace, links: Iterable[int], launch_order: bool
     for link in links:
         bytes_per_second = COSTS.ETHERNET_BYTES_PER_SECOND[link]
         timeline = Timeline(entries, bytes_per_second, launch_order)
-        times[link] = _times(timeline, entries, last, bytes_per_second, case.period)
+        times[link] = _times(timeline, entries, last, bytes_per_second, case)
         reserved[link] = reserved_bytes(trace, timeline, WARM_UP_STEPS)
     memory = Memory(parameters, allocated_bytes(trace, first), reserved)
     messages = Counter(entry.communicator for entry in last)
@@ -232,7 +233,8 @@ def _work(entries: Sequence[Entry]) -> Work:
     )
 
 
-def _times(timeline: Timeline, entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, period: int) -> Times:
+def _times(timeline: Timeline, entries: Sequence[Entry], step: Sequence[Entry], bytes_per_second: float, case: Case) -> Times:
+    period = case.period
     ends = [timeline.ends[entry] for entry in entries if entry.name == END_OF_A_STEP]
     start, end = ends[-1 - period], ends[-1]
     gpu_seconds = {owner: work.gpu_seconds for owner, work in _work_by("owner", step).items()}
@@ -240,7 +242,8 @@ def _times(timeline: Timeline, entries: Sequence[Entry], step: Sequence[Entry], 
     messages = [entry for entry in step if entry.resource == "ethernet"]
     link_seconds = sum(entry.num_bytes for entry in messages) / bytes_per_second
     backward = _last_backward(step)
-    hidden_seconds = min(link_seconds, sum(entry.seconds for entry in backward))
+    beside_the_link = [*_first_forward(step), *backward] if case.full_shard else backward
+    hidden_seconds = min(link_seconds, sum(entry.seconds for entry in beside_the_link))
     limit_seconds = gpu_seconds["model"] + gpu_seconds.get("optimizer", 0.0) + link_seconds - hidden_seconds
     moments = {"backward starts": timeline.starts[backward[0]], "backward ends": timeline.ends[backward[-1]]}
     if messages:
@@ -252,8 +255,16 @@ def _times(timeline: Timeline, entries: Sequence[Entry], step: Sequence[Entry], 
     )
 
 
+def _model_kernels(step: Sequence[Entry]) -> list[Entry]:
+    return [entry for entry in step if entry.kind is Kind.KERNEL and entry.owner == "model" and entry.stream == COMPUTE]
+
+
+def _first_forward(step: Sequence[Entry]) -> list[Entry]:
+    return list(takewhile(lambda entry: entry.phase == "forward", _model_kernels(step)))
+
+
 def _last_backward(step: Sequence[Entry]) -> list[Entry]:
-    kernels = [entry for entry in step if entry.kind is Kind.KERNEL and entry.owner == "model" and entry.stream == COMPUTE]
+    kernels = _model_kernels(step)
     last_forward = max(number for number, entry in enumerate(kernels) if entry.phase == "forward")
     return [entry for entry in kernels[last_forward:] if entry.phase == "backward"]
 

@@ -13,7 +13,9 @@ MOST_ROWS = 25
 
 
 def name_of(case: Case) -> str:
-    return f"{case.model}, {'sharded' if case.sharded else 'whole'}"
+    if case.full_shard:
+        return f"{case.model}, full shard"
+    return f"{case.model}, {'hybrid shard' if case.sharded else 'whole'}"
 
 
 def times_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
@@ -26,6 +28,28 @@ def times_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
             numbers += [other.times[link].step_seconds for other in (delayed, by_torch)]
             lines.append([name_of(ours.case), _gpus(ours.case), str(link), *(f"{number:.2f}" for number in numbers)])
     return markdown(heads, lines)
+
+
+def full_shard_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
+    """Each row has the results of a strategy, of torch's full shard, and of that with ``reshard_after_forward=gpus``."""
+    heads = ["model", "GPUs", "Gbit/s", "modelled step, s", "limit", "torch's full shard", "with `reshard_after_forward`"]
+    heads += ["bits for each parameter (torch's)", "launches of the exchange", "reserved GB (torch's)", "of those, the copy"]
+    lines = []
+    for ours, by_torch, in_hosts in rows:
+        has_a_copy = ours.case.settings.get("weight_bits") != "no_copy"
+        copy_bytes = 2 * ours.case.hosts * ours.memory.parameters * has_a_copy
+        for link, times in ours.times.items():
+            seconds = [times.step_seconds, times.limit_seconds, *(each.times[link].step_seconds for each in (by_torch, in_hosts))]
+            reserved = [each.memory.reserved[link].total() / 1e9 for each in (ours, by_torch)]
+            line = [ours.case.model, _gpus(ours.case), str(link), *(f"{number:.2f}" for number in seconds)]
+            line += [f"{_bits(ours):.2f} ({_bits(by_torch):.1f})", f"{ours.counts.launches['exchange']:,}"]
+            lines.append([*line, f"{reserved[0]:.1f} ({reserved[1]:.1f})", f"{copy_bytes / 1e9:.1f}"])
+    return markdown(heads, lines)
+
+
+def _bits(result: Result) -> float:
+    """Returns what a host sends to the others in a step, for each trained parameter of the whole model."""
+    return 8 * result.counts.bytes_by(between_hosts=True) / (result.memory.parameters * result.case.num_shards)
 
 
 def counts_table(results: Sequence[Result]) -> str:

@@ -1,5 +1,6 @@
 """The script of a user who trains a case. It runs in a process of its own, on the imitated machine."""
 
+import gc
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,7 +23,7 @@ import disttrain
 from disttrain.optim import build_param_groups, optimizers
 from simulations.benchmarks.gpu_step import model as stand_in
 from simulations.benchmarks.gpu_step.cards import CARDS, scale_the_costs
-from simulations.benchmarks.gpu_step.case import TORCH, TORCHS_MUON, Case
+from simulations.benchmarks.gpu_step.case import TORCH, TORCH_IN_HOSTS, TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.machine import install
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.routes import Cluster, inside
@@ -87,13 +88,14 @@ def train(case: Case) -> tuple[Trace, float]:
         await_idle_threads()
     _check_the_last_step(case)
     trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    return RECORDER.snapshot(), trained / (case.gpus if case.sharded else 1)
+    return RECORDER.snapshot(), trained / case.num_shards
 
 
 def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optimizer]:
-    module = stand_in.build(case.shapes, case.micro_batches, num_shards=case.gpus if case.sharded else 1)
+    module = stand_in.build(case.shapes, case.micro_batches, case.num_shards)
     if case.sharded:
         _shard(module, case)
+        _drop_the_whole_weights()
     optimizer = _optimizer(module, case)
     settings = ({"delay_after": 1} if case.is_delayed else {}) | dict(case.settings)
     if case.find_unused_parameters and (case.sharded or case.product_builds_ddp):  # otherwise the script's DDP says it
@@ -102,7 +104,7 @@ def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optim
         return _in_the_drivers_ddp(module, optimizer, case.strategy, settings, scaler), optimizer
     model = module if case.sharded else _in_ddp(module, case)
     if case.without_driver:
-        _hook_into(model, case.strategy, settings, scaler if case.scaler else None)
+        _hook_into(model, case, settings, scaler if case.scaler else None)
     elif not case.is_torch_alone:
         disttrain.attach(model, optimizer, case.strategy, scaler=scaler if case.scaler else None, **settings)
     elif not case.sharded:  # without a hook, DDP would wait for its all-reduce in C++, where the machine does not see it
@@ -111,10 +113,21 @@ def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optim
 
 
 def _shard(module: nn.Module, case: Case) -> None:
-    mesh = init_device_mesh("cuda", (case.hosts, case.gpus), mesh_dim_names=("replicate", "shard"))
+    if case.full_shard:
+        mesh = init_device_mesh("cuda", (case.num_shards,))
+    else:
+        mesh = init_device_mesh("cuda", (case.hosts, case.gpus), mesh_dim_names=("replicate", "shard"))
     precision = MixedPrecisionPolicy(param_dtype=torch.bfloat16)  # gradients are then reduced in bf16 too
-    for part in (*module.layers.children(), module):
-        fully_shard(part, mesh=mesh, mp_policy=precision)
+    after_forward = case.gpus if case.strategy == TORCH_IN_HOSTS else None
+    for block in module.layers.children():
+        fully_shard(block, mesh=mesh, mp_policy=precision, reshard_after_forward=after_forward)
+    fully_shard(module, mesh=mesh, mp_policy=precision)
+
+
+def _drop_the_whole_weights() -> None:
+    """A real script builds a large model on the meta device. Leftovers of whole weights would decide how memory fragments."""
+    gc.collect()
+    torch.cuda.empty_cache()
 
 
 def _in_ddp(module: nn.Module, case: Case) -> DistributedDataParallel:
@@ -144,15 +157,22 @@ def _in_the_drivers_ddp(
     return attached.model
 
 
-def _hook_into(model: nn.Module, strategy: str, settings: dict[str, Any], scaler: torch.amp.GradScaler | None) -> None:
+def _hook_into(model: nn.Module, case: Case, settings: dict[str, Any], scaler: torch.amp.GradScaler | None) -> None:
     """For FSDP, only the command ``attach`` has this way, so it needs the product's inner names."""
     if isinstance(model, DistributedDataParallel):
-        model.register_comm_hook(disttrain.CommHookState(model, strategy, scaler=scaler, **settings), disttrain.comm_hook)
+        model.register_comm_hook(disttrain.CommHookState(model, case.strategy, scaler=scaler, **settings), disttrain.comm_hook)
         return
     from disttrain.integrations.choice import chosen
+
+    if case.full_shard:
+        from disttrain.driver.full_shard.route import route_for_a_full_shard
+        from disttrain.worlds.traffic import Traffic
+
+        route_for_a_full_shard(model, chosen(case.strategy, settings), Traffic())
+        return
     from disttrain.tools.programs.sharded_hook import hook_into_shards
 
-    hook_into_shards(model, chosen(strategy, settings), _HOOKS)
+    hook_into_shards(model, chosen(case.strategy, settings), _HOOKS)
 
 
 def _optimizer(module: nn.Module, case: Case) -> Optimizer:
@@ -182,7 +202,7 @@ def _torchs_muon(module: nn.Module, case: Case) -> Optimizer:
 
 def _step(case: Case, model: nn.Module, optimizer: Optimizer, scaler: torch.amp.GradScaler) -> None:
     for number in range(case.micro_batches):
-        with nullcontext() if number == case.micro_batches - 1 else _without_sync(model):
+        with nullcontext() if number == case.micro_batches - 1 else _without_sync(model, case):
             RECORDER.phase = "forward"
             loss = scaler.scale(model(torch.empty((), device="cuda")))
             RECORDER.phase = "backward"
@@ -197,17 +217,17 @@ def _step(case: Case, model: nn.Module, optimizer: Optimizer, scaler: torch.amp.
     RECORDER.launch(Kind.MARK, END_OF_A_STEP, launches=0)
 
 
-def _without_sync(model: nn.Module) -> AbstractContextManager[None]:
-    if isinstance(model, FSDPModule):
-        return _without_fsdps_sync(model)
+def _without_sync(model: nn.Module, case: Case) -> AbstractContextManager[None]:
+    if isinstance(model, FSDPModule):  # a full shard has no room for whole gradients
+        return _turned_off(model.set_requires_all_reduce if case.full_shard else model.set_requires_gradient_sync)
     return model.no_sync() if isinstance(model, DistributedDataParallel) else nullcontext()
 
 
 @contextmanager
-def _without_fsdps_sync(model: FSDPModule) -> Iterator[None]:
-    model.set_requires_gradient_sync(False)
+def _turned_off(switch: Callable[[bool], None]) -> Iterator[None]:
+    switch(False)
     yield
-    model.set_requires_gradient_sync(True)
+    switch(True)
 
 
 def _check_the_last_step(case: Case) -> None:
