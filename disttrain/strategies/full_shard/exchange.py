@@ -74,9 +74,9 @@ class FullShard:
         self.config = config
         self.hosts = HostGroups(world, processes_per_host(world, config))
         self.plan: Planner = lru_cache(PLANS)(plan_messages)
-        self.of_weights = RowColumnInTiles(bits=config.weight_bits) if isinstance(config.weight_bits, int) else None
+        self.of_weights = compressor_of_weights(config)
         self.keeps_a_copy = config.weight_bits != "no_copy"
-        self._of_gradients = _for_gradients(config)
+        self._of_gradients = compression_of_gradients(config)
         self.proven: set[Hashable] = set()
         self._seed = seed
         self._gradients: dict[str, GradientBlock] = {}  # by the name of each of its shards
@@ -286,7 +286,12 @@ class FullShard:
         self._told.add(text)
 
 
-def _for_gradients(config: InGroupsConfig) -> CompressedMeanConfig:
+def compressor_of_weights(config: InGroupsConfig) -> RowColumnInTiles | None:
+    """Returns the compressor for the weights' differences; None if weights travel exactly."""
+    return RowColumnInTiles(bits=config.weight_bits) if isinstance(config.weight_bits, int) else None
+
+
+def compression_of_gradients(config: InGroupsConfig) -> CompressedMeanConfig:
     """Returns the compressor and the feedback for gradients."""
     if isinstance(config, DDPCastConfig):
         return CompressedMeanConfig(compressor=Cast(dtype=config.dtype), feedback=NoFeedback())

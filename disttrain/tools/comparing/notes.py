@@ -148,7 +148,12 @@ def _method(results: ComparisonResults, conditions: Conditions) -> Iterator[Note
     if (samples := results[DDP].validated_samples or FEW_SAMPLES) < FEW_SAMPLES:
         fix = "hold out more data, or raise training.validation_batches"
         yield "validation", f"the losses are on only {samples} held-out sample{'s' * (samples > 1)}: {fix}"
-    if conditions.own.is_sharded:
+    if conditions.own.training.sharding == "full":
+        yield "sharding", (
+            "these rows have a whole model on each worker. Under training.sharding=full, weights travel too, and a strategy may "
+            "have no rounds and no delay: `disttrain plan` predicts its steps"
+        )  # fmt: skip
+    elif conditions.own.is_sharded:
         yield "sharding", (
             "each worker is a host, and the command below starts only one. ddp is timed as if each host had a whole model: "
             "under training.sharding=fsdp, it shards the model across hosts, which is not predicted"

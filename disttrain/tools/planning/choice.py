@@ -347,7 +347,7 @@ def forecast(config: StrategyConfig, situation: ForecastInputs) -> Forecast:
     else:
         seconds = situation.model.time(way, situation.link, situation.compute_seconds, coding or 0.0).total
     computing, worth = situation.compute_seconds / seconds, None
-    if (share := _share_of_gradients(config)) is not None:
+    if (share := share_of_gradients(config)) is not None:
         worth = speedup_of_gradients(situation.speed, computing, share)
     elif isinstance(config, ThinLinkConfig) and _is_as_under_auto(config, situation.steps):
         worth = _worth_of_rounds(config, situation, computing, rehearsal.link_seconds(situation.link) / longer)
@@ -387,7 +387,7 @@ def _memory_bytes(config: StrategyConfig, situation: ForecastInputs, lasting_byt
     return lasting_bytes + temporaries + config.delay * 2 * 4 * numel  # the vector in flight, and the common weights
 
 
-def _share_of_gradients(config: StrategyConfig) -> float | None:
+def share_of_gradients(config: StrategyConfig) -> float | None:
     """Returns the share of DDP's gain that a strategy with gradients keeps; None if it was not measured."""
     if isinstance(config, DDPConfig) or (isinstance(config, DDPCastConfig) and not config.delay):
         return 1.0

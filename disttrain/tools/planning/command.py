@@ -32,7 +32,7 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.strategies.thin_link.config import ThinLinkConfig
 from disttrain.strategies.thin_link.defaults import has_adapters
 from disttrain.tasks.models.four_bits import num_parameters
-from disttrain.tools.planning import advice as many_sites
+from disttrain.tools.planning import advice as many_sites, full_shard
 from disttrain.tools.planning.advice import bucket_advice
 from disttrain.tools.planning.choice import (
     ALONE,
@@ -58,6 +58,7 @@ from disttrain.tools.planning.sharding import (
     forecasts_of_fsdp,
     memory_of_a_device,
     memory_to_shard,
+    named_strategy,
 )
 from disttrain.tools.planning.trial import Trial
 from disttrain.training.worker.settling import check_files
@@ -66,6 +67,7 @@ from disttrain.worlds.process.start import own_gpu, start_cpu
 from disttrain.worlds.world import CPU
 
 COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")
+LEARNS = "an estimate of how many times as fast as one machine a loss is reached"
 ASSUMED_LINK = 100_000_000
 GPU = torch.device("cuda")
 T = TypeVar("T")
@@ -142,6 +144,9 @@ def plan(
         "link": _link_line(situation.link, origin),
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
+    if config.training.sharding == "full" and num_workers > 1:
+        _plan_a_full_shard(display, loaded, situation, subject, capacity)
+        return
     among, own = compared(config, situation, subject.frozen_bytes)
     rows = [
         row(each, subject.memory.with_communicators(situation.communicators_of(each.strategy)).total, each in own)
@@ -153,6 +158,25 @@ def plan(
     display.table(COLUMNS, rows)
     _advise(display, strategy, situation, among)
     _show_memory(display, loaded, situation, subject.memory, _forecast_to_run(loaded, situation, among + own), capacity)
+
+
+def _plan_a_full_shard(
+    display: Display, loaded: LoadedConfig, situation: ForecastInputs, subject: PlannedModel, capacity: int | None
+) -> None:
+    rows = full_shard.forecasts_of_a_full_shard(loaded.config.strategy, situation, subject.frozen_bytes)
+    needs = [full_shard.memory_under_a_full_shard(subject.memory, situation, each.strategy) for each in rows]
+    display.table(COLUMNS, [row(each, memory.total, in_full=True) for each, memory in zip(rows, needs, strict=True)])
+    fitting = [each for each, memory in zip(rows, needs, strict=True) if capacity is None or memory.with_reserve <= capacity]
+    best = full_shard.best_of(fitting or rows)
+    display.announce({"coding": _coding_line(situation), "fsdp": full_shard.ALL_ROWS, "learns": LEARNS, "take": _settings(best)})
+    named = named_strategy(loaded)
+    taken = next((each for each in rows if named is not None and each.strategy == named), best)
+    num_hosts = len(situation.workers)
+    needs[rows.index(taken)].show(display, capacity, num_hosts, num_hosts * situation.devices)
+
+
+def _settings(forecast: Forecast) -> str:
+    return " ".join(f"strategy.{key}={value}" for key, value in forecast.settings.items())
 
 
 def situation_of(config: RunConfig, subject: PlannedModel, workers: tuple[Worker, ...], devices: int) -> ForecastInputs:
@@ -205,14 +229,15 @@ def _show_memory(
         if not situation.is_sharded:
             memory = memory.with_samples_of(situation.devices)
         display.announce({"shard": advice_on_sharding(memory_to_shard(memory, loaded, situation, taken), capacity)})
+        if situation.is_sharded and num_workers > 1:
+            display.announce({"or": full_shard.advice_on_a_full_shard(memory, situation, capacity)})
 
 
 def _advise(display: Display, strategy: StrategyConfig, situation: ForecastInputs, among: Sequence[Forecast]) -> None:
-    learns = "an estimate of how many times as fast as one machine a loss is reached"
     measure = "; `disttrain compare` measures it for your model" * (len(situation.workers) > 1)
     if len(situation.workers) > 1:
         display.announce({"coding": _coding_line(situation), "fsdp": PLAIN_FSDP if situation.is_sharded else ""})
-    display.announce({"learns": learns + measure} | advice(situation))
+    display.announce({"learns": LEARNS + measure} | advice(situation))
     display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
     display.announce({"bucket": bucket_advice(strategy, situation)})
@@ -249,10 +274,9 @@ def _forecast_to_run(loaded: LoadedConfig, situation: ForecastInputs, rows: list
     """Returns the forecast of the strategy that the config names, or else of the advised one."""
     if len(situation.workers) == 1:
         return rows[0]
-    is_named = loaded.origins.get("strategy.name", "default") != "default"
-    if isinstance(strategy := loaded.config.strategy, AutoConfig):
+    if isinstance(loaded.config.strategy, AutoConfig):
         return with_state_of_rounds(forecast_of_auto(situation), situation)
-    own = (each for each in rows if is_named and each.strategy == strategy)
+    own = (each for each in rows if each.strategy is not None and each.strategy == named_strategy(loaded))
     return next(own, None) or forecast_to_take(situation)
 
 
@@ -262,7 +286,7 @@ def advice(situation: ForecastInputs) -> dict[str, str]:
         return {"take": ALONE}
     taken = forecast_to_take(situation)
     assert taken.worth is not None
-    settings = " ".join(f"strategy.{key}={value}" for key, value in taken.settings.items())
+    settings = _settings(taken)
     of_auto = decision_text(situation.decision(), situation.load.fragments, way=situation.gradients or Gradients.EXACT)
     is_the_links_fault = not taken.worth.beats_one_machine and taken.speedup < 0.9 * situation.speed
     is_autos = isinstance(taken.strategy, ThinLinkConfig) and taken.strategy == situation.strategy_of_auto

@@ -100,15 +100,15 @@ class MemoryEstimate(NamedTuple):
         return next((each for each in range(2, MOST_DEVICES + 1) if self.sharded(each).with_reserve <= capacity), None)
 
     def with_strategy(self, name: str, size: int) -> "MemoryEstimate":
-        return self._with_part("strategy", MemoryItem(size, f"estimated for {name}"))
+        return self.with_part("strategy", MemoryItem(size, f"estimated for {name}"))
 
     def with_communicators(self, number: int) -> "MemoryEstimate":
         if not number:
             return self
         origin = f"assumed: {readable_bytes(COMMUNICATOR_BYTES)} for each communicator of the strategy"
-        return self._with_part("nccl", MemoryItem(number * COMMUNICATOR_BYTES, origin))
+        return self.with_part("nccl", MemoryItem(number * COMMUNICATOR_BYTES, origin))
 
-    def _with_part(self, name: str, item: MemoryItem) -> "MemoryEstimate":
+    def with_part(self, name: str, item: MemoryItem) -> "MemoryEstimate":
         parts = dict(self.parts)
         last = {"activations": parts.pop("activations")}
         return self._replace(parts=parts | {name: item} | last)

@@ -2,7 +2,7 @@
 
 from disttrain.config import LoadedConfig
 from disttrain.core.formatting import readable_bytes
-from disttrain.strategies import AutoConfig, DDPConfig
+from disttrain.strategies import AutoConfig, DDPConfig, StrategyConfig
 from disttrain.strategies.auto.speedup import speedup_of_gradients
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.local_updates.config import LocalUpdatesConfig
@@ -21,10 +21,10 @@ PLAIN_FSDP = (
 def forecasts_of_fsdp(situation: ForecastInputs, frozen_bytes: int) -> list[Forecast]:
     """Returns the forecasts of torch's two ways to shard a model on several hosts."""
     hybrid = forecast(DDPConfig(), situation._replace(entry_bytes=2))._replace(name=HYBRID, memory_bytes=0)
-    return [_over_all_hosts(situation, frozen_bytes), hybrid]
+    return [forecast_over_all_hosts(situation, frozen_bytes), hybrid]
 
 
-def _over_all_hosts(situation: ForecastInputs, frozen_bytes: int) -> Forecast:
+def forecast_over_all_hosts(situation: ForecastInputs, frozen_bytes: int) -> Forecast:
     """Each pass gathers the weights in forward and in backward, and reduces the gradients. Latency is left out."""
     size, trained_bytes = len(situation.workers) * situation.devices, situation.entry_bytes * situation.layout.numel
     gathered = situation.passes * all_gather_wire_bytes((trained_bytes + frozen_bytes) // size, size)
@@ -38,8 +38,14 @@ def _over_all_hosts(situation: ForecastInputs, frozen_bytes: int) -> Forecast:
 
 def is_plain_fsdp(loaded: LoadedConfig, num_workers: int) -> bool:
     """Whether all processes share one model. For several hosts, a config that names no strategy is planned as advised."""
-    is_named = loaded.origins.get("strategy.name", "default") != "default"
-    return isinstance(loaded.config.strategy, DDPConfig) and (is_named or num_workers == 1)
+    if num_workers == 1 and loaded.config.training.sharding == "full":
+        return True
+    return isinstance(loaded.config.strategy, DDPConfig) and (named_strategy(loaded) is not None or num_workers == 1)
+
+
+def named_strategy(loaded: LoadedConfig) -> StrategyConfig | None:
+    """Returns the config's strategy, unless that is only the default."""
+    return None if loaded.origins.get("strategy.name", "default") == "default" else loaded.config.strategy
 
 
 def memory_to_shard(memory: MemoryEstimate, loaded: LoadedConfig, situation: ForecastInputs, taken: Forecast) -> MemoryEstimate:
