@@ -24,7 +24,7 @@ from disttrain.driver.sharded.model import own_row
 from disttrain.integrations.fixed_sites import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.integrations.request import Request
 from disttrain.strategies import DDPConfig, StrategyConfig
-from disttrain.strategies.every_step import keeps_a_full_shard
+from disttrain.strategies.every_step import InGroupsConfig, keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
@@ -42,7 +42,7 @@ TRAINERS_JOIN = "start a Trainer in each site, with join=LINE"
 def refuse_one_mesh(config: StrategyConfig, num_processes: int, fix: str) -> None:
     """Raises a UserError if all processes share one model, and the strategy needs one on each host."""
     if num_processes > 1 and not isinstance(config, DDPConfig) and not keeps_a_full_shard(config):
-        name = f"{config.name} with delay=1" if getattr(config, "delay", 0) else config.name
+        name = f"{config.name} with delay=1" if isinstance(config, InGroupsConfig) else config.name
         raise UserError(f"the model is sharded over all {num_processes} processes, and {name} needs a model on each host: {fix}. "
                         'To keep the mesh, take the strategy "quantized", or "ddp" for plain FSDP')  # fmt: skip
 

@@ -245,9 +245,10 @@ class HostedTraining(Training):
         if self.site is not None and self.site.is_newcomer:
             self.site.set_aside(saved.state, files)  # it gets the run's state
             return
+        has_a_state = not strategy.replicated or strategy.local or strategy.shared or self.attached.route.keeps_errors
         if saved.state:
             self._load(saved.state)
-        elif saved.missing and (not strategy.replicated or strategy.local or strategy.shared) and logs_for_host(self.world):
+        elif saved.missing and has_a_state and logs_for_host(self.world):
             logger.warning("%s: the run goes on from the checkpoint's model and optimizer, and %s begins anew",
                            saved.missing, self.account.name)  # fmt: skip
         if accounts := saved.accounts:

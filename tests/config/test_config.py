@@ -270,6 +270,7 @@ def test_difference_names_what_changed(load):
         ("training.steps", 1500, 9),
         ("strategy.delay", None, 0),
         ("strategy.delay_after", None, 16),
+        ("strategy.weight_bits", None, "exact"),
         ("strategy.dtype", None, "bf16"),
     ]
 

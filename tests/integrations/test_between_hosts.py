@@ -19,7 +19,7 @@ from disttrain.training.checkpoint.state import TrainingState
 from tests.hosts import PORT, internet as internet
 from tests.integrations.fixed_sites import sharded, weights_of
 from tests.integrations.hosts import TEXT, llama, quiet, rank, said, tokenizer
-from tests.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus, needs_a_trainer_with_fsdp2
+from tests.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus, needs_a_trainer_with_fsdp2, on_hosts_of
 from tests.integrations.sites import loss_of, network
 from tests.integrations.trainers import trainer
 from tests.optim.sharded_modules import mesh_of
@@ -35,13 +35,10 @@ from tests.training.host_runs import (
     in_turn,
     records,
     succeed,
+    summary,
 )
 
 slow = pytest.mark.slow
-
-
-def summary(folder):
-    return json.loads((folder / "summary.json").read_text())
 
 
 def simulated(config, folder, workers, *settings):
@@ -236,12 +233,6 @@ def test_each_replica_of_a_hybrid_mesh_is_a_worker_until_the_end(workers, optimi
 # --- Trainers --------------------------------------------------------------------------------------------------------------
 
 
-def on_hosts_of(size):
-    quiet()
-    os.environ |= {"LOCAL_RANK": str(rank() % size), "LOCAL_WORLD_SIZE": str(size), "GLOO_SOCKET_IFNAME": "lo"}
-    let_accelerate_shard_on_cpus()
-
-
 def trainers_in_turn(folder, shards, optimizer, settings):
     on_hosts_of(2)
     words, digests = said(), []
@@ -260,14 +251,14 @@ def trainers_in_turn(folder, shards, optimizer, settings):
     ("optimizer", "settings"),
     [
         (None, {}),
-        pytest.param(COSMOSConfig(rank=4), {"delay": 1, "delay_after": 2}, marks=slow),
+        pytest.param(COSMOSConfig(rank=4), {}, marks=slow),
         pytest.param(None, {"strategy": "quantized", "bits": 2}, marks=slow),
     ],
-    ids=["adamw", "late", "quantized"],
+    ids=["adamw", "cosmos", "quantized"],
 )
 @needs_a_trainer_with_fsdp2
-def test_a_sharded_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwise(launched, tmp_path, optimizer, settings):
-    found = launched(4, trainers_in_turn, tmp_path, True, optimizer, settings)
+def test_under_a_delay_a_trainer_shards_inside_hosts_clips_the_mean_and_resumes_bitwise(launched, tmp_path, optimizer, settings):
+    found = launched(4, trainers_in_turn, tmp_path, True, optimizer, settings | {"delay": 1, "delay_after": 2})
     assert len({each for digests, *_ in found for each in digests}) == 1
     assert found[0][2] == 0.25
     assert "sharded over 2 processes inside a host" in found[0][3]
@@ -286,13 +277,13 @@ def on_one_host(folder):
     on_hosts_of(2)
     with pytest.raises(UserError, match=r"under co2 each host has its own: take quantized"):
         disttrain.attach(trainer(folder, fsdp=True), strategy="co2")
-    disttrain.attach(each := trainer(folder, fsdp=True), strategy="econtrol")
-    with pytest.raises(UserError, match="econtrol has nobody to exchange with: start it on several hosts"):
+    disttrain.attach(each := trainer(folder, fsdp=True), strategy="econtrol", delay=1)
+    with pytest.raises(UserError, match="econtrol with delay=1 needs a model on each host: start it on several hosts"):
         each.train()
 
 
 @slow
-def test_a_sharded_trainer_refuses_rounds_and_a_single_host(launched, tmp_path):
+def test_a_sharded_trainer_refuses_rounds_and_a_delay_on_a_single_host(launched, tmp_path):
     launched(2, on_one_host, tmp_path)
 
 
@@ -376,7 +367,7 @@ def with_trl():
     common = {"use_cpu": True, "bf16": False, "report_to": [], "per_device_train_batch_size": 1, "save_strategy": "no"}
     arguments = SFTConfig("output", max_steps=10, fsdp=True, gradient_accumulation_steps=2, **common)
     each, counts = SFTTrainer(llama(width=512), arguments, None, Dataset.from_dict({"text": TEXT}), None, tokenizer()), []
-    exchange = disttrain.attach(each, strategy="econtrol")
+    exchange = disttrain.attach(each, strategy="econtrol", weight_bits=2)
     each.add_callback(callback(on_step_begin=lambda *_: counts.append((left_this_host(), exchange.traffic.host_bytes))))
     each.train()
     assert is_sharded(each.model.lm_head.weight)

@@ -14,6 +14,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceS
 
 import disttrain
 from disttrain.core.errors import UserError
+from disttrain.driver.routes import proofs
 from disttrain.driver.routes.gradient_jobs import GradientJobs
 from disttrain.driver.sharded import proof
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
@@ -307,7 +308,7 @@ def test_an_unedited_loop_that_exchanges_in_every_pass_is_told_the_cure_once(wor
 )
 def test_rounding_in_a_ring_of_any_size_is_no_difference_and_one_missing_host_is(hosts, shards, dtype, seed):
     size = hosts * shards
-    real = torch.rand(size, proof.REAL_ENTRIES, generator=torch.Generator().manual_seed(seed))  # all of one sign, the worst case
+    real = torch.rand(size, proofs.REAL_ENTRIES, generator=torch.Generator().manual_seed(seed))  # all of one sign, the worst case
     pieces = torch.cat([real, torch.eye(size)], dim=1).to(dtype)
     of_hosts = pieces.view(hosts, shards, -1).float().mean(1).to(dtype)
     ring = torch.zeros_like(of_hosts[0])
@@ -315,5 +316,5 @@ def test_rounding_in_a_ring_of_any_size_is_no_difference_and_one_missing_host_is
         ring += own
     exact = of_hosts.float().mean(0)
     rounding = torch.finfo(dtype).eps
-    assert proof.difference_of(exact, ring / hosts, rounding, shards) == ""
-    assert proof.difference_of(of_hosts[:-1].float().mean(0), ring / hosts, rounding, shards).endswith(f"host {hosts - 1}")
+    assert proofs.difference_of(exact, ring / hosts, rounding, shards) == ""
+    assert proofs.difference_of(of_hosts[:-1].float().mean(0), ring / hosts, rounding, shards).endswith(f"host {hosts - 1}")

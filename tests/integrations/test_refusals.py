@@ -32,7 +32,7 @@ def not_in_ddp():
 
 IN_A_LOOP = {
     "attached twice": (attached_twice, "this optimizer already has a strategy: call finish() on it first"),
-    "FSDP": (lambda: sharded("fully_shard", mesh=init_device_mesh("cpu", (2,))), "co2 has nobody to exchange with"),
+    "FSDP": (lambda: sharded("fully_shard", mesh=init_device_mesh("cpu", (2,))), "and co2 needs a model on each host"),
     "FSDP, the older": (
         lambda: sharded("FullyShardedDataParallel", device_id=torch.device("cpu")),
         "docs/sharding.md#from-deepspeed-or-fsdp1",

@@ -32,7 +32,7 @@ def assert_equal(one, other):
 
 def test_two_models_of_a_plain_loop_get_four_bits_by_default():
     errors = trained(ATTACH, "out", "fp16_hook")
-    assert errors.count("quantized, the default without a Trainer, averages the model's gradients") == 2
+    assert errors.count("quantized, the default for this program, averages the model's gradients") == 2
     assert "replaces the program's communication hook fp16_compress_hook" in errors
     assert "after a restart" not in errors
     assert errors.count("less than the program's") == 1, "one model had 16 bits, and the other 32"
@@ -66,12 +66,19 @@ def test_under_ddp_a_program_ends_with_its_own_weights(words):
 
 
 @pytest.mark.slow
-def test_a_model_that_is_sharded_over_all_hosts_is_sharded_inside_each():
+def test_a_model_that_is_sharded_over_all_hosts_stays_so():
     for code, _, errors in on_two_hosts(ATTACH, "train.py", "out", "fsdp", workers=2):
         assert code == 0, errors
-        assert "sharded over 2 processes inside a host" in errors
+        assert "stays sharded over 4 processes in 2 hosts" in errors
         assert errors.count("averages the model's gradients") == 2
     assert_equal("out-0.pt", "out-3.pt")
+
+
+@pytest.mark.slow
+def test_a_model_that_is_sharded_inside_one_host_keeps_fsdps_collectives_and_the_user_is_told():
+    trained([], "alone", "fsdp")
+    assert "quantized changes nothing" in trained(ATTACH, "out", "fsdp")
+    assert_equal("out-0.pt", "alone-0.pt")
 
 
 @pytest.mark.slow
@@ -82,7 +89,6 @@ def test_a_model_that_is_sharded_over_all_hosts_is_sharded_inside_each():
         ("optimizer.name=muon", "", "the setting optimizer needs a Trainer"),
         ("strategy.name=quantized", "own_hook", "torch allows only one"),
         ("strategy.name=quantized", "edited", "chooses a strategy of disttrain itself"),
-        ("strategy.name=quantized", "fsdp", "start it on several hosts"),
         ("strategy.name=quantized", "fsdp1", "FSDP2"),
     ],
 )

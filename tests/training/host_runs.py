@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 
 from disttrain.launch.worker import work
 from disttrain.worlds.process.shutdown import StopRequest
+from tests.fake_nccl import gpus_with_nccl
 from tests.training.small_run import CONFIG
 
 SHARDED = "training.sharding=fsdp"
@@ -48,3 +49,14 @@ def distance(one: Path, other: Path) -> float:
 
 def records(folder: Path, key: str) -> list[float]:
     return [each[key] for each in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if key in each]
+
+
+def summary(folder):
+    return json.loads((folder / "summary.json").read_text())
+
+
+def on_gpus(config, folder, runs, hosts=None):
+    """Returns the messages that nccl would have carried."""
+    with gpus_with_nccl() as gpu:
+        succeed([in_turn(config, folder, runs, hosts)])
+    return gpu.messages

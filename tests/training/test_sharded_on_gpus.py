@@ -12,7 +12,7 @@ from disttrain.tasks.models import four_bits
 from tests.fake_ddp import ddp_on_fake_gpus
 from tests.fake_nccl import gpus_with_nccl
 from tests.tasks.models import pretrained
-from tests.training.host_runs import SHARDED, in_turn, records, succeed
+from tests.training.host_runs import SHARDED, in_turn, on_gpus, records, succeed
 from tests.training.script_models import Blocks
 from tests.training.small_run import write_config
 
@@ -22,12 +22,6 @@ COSMOS = ("optimizer={name: cosmos, rank: 4, ns_dtype: float32}", "model.layers=
 ROUNDS = "strategy={name: thin_link, period: 2, fragments: 2, delay: 1}"
 AUTO = "strategy={name: auto, link: 10kbit, step_time: 1s}"
 GPU = "launch.device=cuda"
-
-
-def on_gpus(config, folder, runs, hosts=None):
-    with gpus_with_nccl() as gpu:
-        succeed([in_turn(config, folder, runs, hosts)])
-    return gpu.messages
 
 
 def assert_one_order(messages, workers):

@@ -136,7 +136,6 @@ class FullShardRoute(GradientRoute):
 
     @property
     def keeps_errors(self) -> bool:
-        """Whether the strategy has error feedback."""
         return self._first.keeps_errors
 
     def follow_the_scale(self, loss_scale: Callable[[torch.device], Tensor | float]) -> None:

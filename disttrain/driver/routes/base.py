@@ -105,6 +105,11 @@ class GradientRoute:
     def restore(self, saved: dict[str, Any]) -> None:
         """Restores :meth:`state`, after the strategy's."""
 
+    @property
+    def keeps_errors(self) -> bool:
+        """Whether the route itself has error feedback, which :meth:`process_state` returns."""
+        return False
+
     def process_state(self) -> dict[str, Tensor]:
         """Returns what each process of a sharded worker must save for itself."""
         return {}

@@ -19,7 +19,7 @@ from disttrain.core.batching import in_batches
 from disttrain.core.tensors import copy_each_, joined
 from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Message, Planner, Range, Ranges, Row
-from disttrain.strategies.full_shard.writes import Checksums
+from disttrain.strategies.full_shard.writes import WriteWatch
 
 CHUNK_BYTES = 2**26
 """An exact transfer takes about so much of a copy at a time. It needs that much temporary memory."""
@@ -27,7 +27,7 @@ ROW_ALIGNMENT = 16
 """Rows of bytes are padded to a multiple of this, so that they can be viewed in any dtype."""
 
 
-class Transfer(IntEnum):
+class Refresh(IntEnum):
     """What a shard needs before its next use. If processes differ, the largest value counts."""
 
     NONE = 0
@@ -98,8 +98,8 @@ class WeightBlock:
         self.shards = rows[hosts.host]
         *self.offsets, self.nbytes = accumulate((shard.nbytes for shard in self.shards), initial=0)
         self.copy: Tensor | None = None
-        self._checksums: Checksums | None = None
-        self._needed = [Transfer.EXACT] * len(self.shards)  # equal in all processes, as the next one is
+        self._checksums: WriteWatch | None = None
+        self._needed = [Refresh.EXACT] * len(self.shards)  # equal in all processes, as the next one is
         self._inexact: set[int] = set()  # the shards that have got a difference since their last exact transfer
         self._stepped: set[int] = set()  # only this process knows of these, and of the next one, until all agree
         self._was_saved = False
@@ -137,9 +137,9 @@ class WeightBlock:
         return written
 
     def wishes(self, written: Sequence[bool]) -> list[int]:
-        """Returns this process's ``Transfer`` for each shard, and last whether it has saved. :meth:`agree` takes the maxima."""
-        stepped = [Transfer.DIFFERENCE if index in self._stepped else Transfer.NONE for index in range(len(self.shards))]
-        transfers = [Transfer.EXACT if is_written else usual for is_written, usual in zip(written, stepped, strict=True)]
+        """Returns this process's ``Refresh`` for each shard, and last whether it has saved. :meth:`agree` takes the maxima."""
+        stepped = [Refresh.DIFFERENCE if index in self._stepped else Refresh.NONE for index in range(len(self.shards))]
+        transfers = [Refresh.EXACT if is_written else usual for is_written, usual in zip(written, stepped, strict=True)]
         return [*transfers, self._was_saved]
 
     def agree(self, wishes: Sequence[int]) -> None:
@@ -148,10 +148,10 @@ class WeightBlock:
         self._was_saved = False
         forced_bytes = 0
         for index, transfer in enumerate(transfers):
-            needed = max(self._needed[index], Transfer(transfer))
-            is_inexact = needed is Transfer.DIFFERENCE or index in self._inexact
-            if transfer == Transfer.EXACT or (was_saved and is_inexact):
-                needed = Transfer.EXACT
+            needed = max(self._needed[index], Refresh(transfer))
+            is_inexact = needed is Refresh.DIFFERENCE or index in self._inexact
+            if transfer == Refresh.EXACT or (was_saved and is_inexact):
+                needed = Refresh.EXACT
                 forced_bytes += self.shards[index].nbytes
             self._needed[index] = needed
         if any(transfers) and self._compressor is not None:
@@ -172,25 +172,25 @@ class WeightBlock:
         with torch.inference_mode(False):  # an evaluation may come first
             padded = ceil_div(self.nbytes, ROW_ALIGNMENT) * ROW_ALIGNMENT
             self.copy = torch.empty(len(self._rows), padded, dtype=torch.uint8, device=device)[:, : self.nbytes]
-            self._checksums = Checksums(self._read) if watches else None
+            self._checksums = WriteWatch(self._read) if watches else None
 
     def release(self) -> None:
         """Frees the copy."""
         self.copy = None
         self._checksums = None
-        self._needed = [Transfer.EXACT] * len(self.shards)
+        self._needed = [Refresh.EXACT] * len(self.shards)
 
     def refresh(self, own: Tensor) -> None:
         """Sends what the copy lacks. ``own`` has the bytes of this process's row."""
         assert self.copy is not None
         changed = [index for index, needed in enumerate(self._needed) if needed]
-        differing = [index for index in changed if self._needed[index] is Transfer.DIFFERENCE and self._takes_differences(index)]
+        differing = [index for index in changed if self._needed[index] is Refresh.DIFFERENCE and self._takes_differences(index)]
         exact = sorted(set(changed) - set(differing))
         send_exactly_(self._hosts, self.copy, own, self._byte_ranges(exact))
         for dtype in dict.fromkeys(self.shards[index].dtype for index in differing):
             self._send_differences(own, dtype, [index for index in differing if self.shards[index].dtype == dtype])
         self._inexact = self._inexact.difference(exact).union(differing)
-        self._needed = [Transfer.NONE] * len(self.shards)
+        self._needed = [Refresh.NONE] * len(self.shards)
 
     def _takes_differences(self, index: int) -> bool:
         """A shard after one with a narrower dtype may lie at an address where its own dtype cannot."""

@@ -9,7 +9,7 @@ PERIOD = 61
 """Every so many words go into the same sum. It is a prime, so that rows which swap their places change the sums too."""
 
 
-class Checksums:
+class WriteWatch:
     """Remembers the content of the contiguous vectors that ``read`` returns. It never waits for a GPU.
 
     Attributes:

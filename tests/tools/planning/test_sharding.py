@@ -112,3 +112,34 @@ def test_autos_memory_has_the_state_of_its_rounds_even_where_it_takes_gradients(
 
     assert fits("quantized")
     assert not fits("auto")
+
+
+def plan_of_a_full_shard(capsys, sharding="full", memory=None):
+    loaded = load_config_or_model(str(CONFIG), [*LARGE[:-1], f"training.sharding={sharding}", "strategy.name=quantized"], "1s")
+    plan(loaded, 4, "10gbit", None, "1s", None, memory, 2)
+    return capsys.readouterr().out
+
+
+def gigabytes(text):
+    number, unit = text.split()
+    return float(number) * {"MB": 1e-3, "GB": 1}[unit]
+
+
+def test_a_full_shard_is_planned_with_its_bits_and_its_copy(capsys):
+    said = plan_of_a_full_shard(capsys)
+    parameters = int(re.search(r"([\d,]+) parameters", said)[1].replace(",", "")) / 1e9
+    sent = {name: gigabytes(size) for name, size in re.findall(r"^(\S.*?) +[\d.]+ m?s +\d+% +(\S+ .B)", said, re.MULTILINE)}
+    bits = {name: 8 * size / parameters / (3 / 4) for name, size in sent.items()}
+    assert 8 < bits["quantized"] < 8.8
+    assert bits["ddp_cast"] == pytest.approx(16 + 32, rel=0.03)
+    assert bits["quantized weight_bits=no_copy"] == pytest.approx(4.2 + 2 * 32, rel=0.03)
+    assert gigabytes(re.search(r"^copy +(\S+ .B)", said, re.MULTILINE)[1]) == pytest.approx(4 * parameters / 2, rel=0.05)
+    assert "for each of the 8 devices that share a model" in said
+    assert re.search(r"take +strategy.name=quantized\n", said)
+
+
+def test_hosts_that_cannot_hold_a_model_are_advised_a_full_shard_that_fits(capsys):
+    said = " ".join(plan_of_a_full_shard(capsys, "fsdp", memory="10GB").split())
+    assert "yes:" not in said
+    assert "training.sharding=full divides it among all 8 devices: with strategy.name=quantized, each needs" in said
+    assert "yes:" in plan_of_a_full_shard(capsys, memory="10GB")

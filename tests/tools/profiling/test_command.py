@@ -170,10 +170,10 @@ def test_a_host_that_fails_ends_both_with_a_message():
 
 
 @pytest.mark.slow
-def test_a_model_that_is_sharded_over_all_hosts_is_started_twice():
+def test_a_model_that_is_sharded_over_all_hosts_gets_all_rows_in_one_start():
     for code, output, errors in on_two_hosts([*PROFILE, "--json"], "train.py", "out", "long", "fsdp", workers=2):
         assert code == 0, errors
-        assert list(json.loads(output)["exchanges"]) == [ALL[0], "exact", *ALL[1:]]
+        assert list(json.loads(output)["exchanges"]) == ALL
 
 
 @pytest.mark.slow

@@ -72,7 +72,7 @@ def words_of(findings):
     ],
 )
 def test_the_parts_of_a_step_are_those_that_were_planted(planted, cause, parts):
-    findings = findings_of(results(**planted), None, "")
+    findings = findings_of(results(**planted), "")
     assert findings.cause == cause
     assert tuple(findings.step.values()) == pytest.approx(parts)
     advice = " ".join(advice_lines(findings, COMMAND))
@@ -83,7 +83,7 @@ def test_the_parts_of_a_step_are_those_that_were_planted(planted, cause, parts):
 def test_an_evaluation_between_two_steps_does_not_count():
     timed = results()
     slow_down(timed["turns"][0], 60, slice(2, 3))
-    assert findings_of(timed, None, "").cause == "none"
+    assert findings_of(timed, "").cause == "none"
 
 
 @pytest.mark.parametrize("step", [0, 2])
@@ -92,7 +92,7 @@ def test_an_evaluation_between_two_steps_does_not_count():
 def test_a_rollout_counts_alike_in_all_rows_wherever_it_falls(turn, step, loading):
     timed = results(exchanges={"4 bits": 0.0}, loading=[[loading] * 4] * 2)
     slow_down(timed["turns"][turn], 36, slice(step, step + 1), keys=("whole", "between_steps"))  # once in 36 steps
-    findings = findings_of(timed, None, "")
+    findings = findings_of(timed, "")
     assert [each.step_seconds for each in findings.exchanges.values()] == pytest.approx([2 + loading] * 3)
     assert findings.step["input"] == pytest.approx(loading or 1.0)
     assert findings.step["network"] == pytest.approx(0)
@@ -103,7 +103,7 @@ def test_the_rows_of_a_busy_machine_give_no_advice():
     rows = {"own": 4.674, "16 bits": 2.361, "4 bits": 5.253, "2 bits": 2.676, "none": 2.423}
     timed = results(computing=(0, 0), exchanges=rows)
     timed["setting"] |= {"gradient_bytes": 6.4e6, "link_bytes_per_second": 1.6e8}
-    findings = findings_of(timed, None, "")
+    findings = findings_of(timed, "")
     assert (findings.cause, findings.advised, findings.contradictions) == ("unclear", None, ["beyond the link"])
     assert "seems to take 2,251 ms of a step, whose exchange needs an estimated 40.2 ms" in words_of(findings)
     assert advice_lines(findings, COMMAND)[-1].startswith("  disttrain profile ")
@@ -124,7 +124,7 @@ def test_load_that_comes_and_goes_is_not_blamed_on_the_network(exchanges, loaded
     timed = results(exchanges=exchanges)
     for turn in loaded_turns:
         slow_down(timed["turns"][turn], 1.0)
-    findings = findings_of(timed, None, "")
+    findings = findings_of(timed, "")
     assert findings.contradictions == contradictions
     assert (findings.cause, findings.advised) == (("unclear", None) if contradictions else ("network", "4 bits"))
     assert ("The rows contradict each other" in words_of(findings)) == bool(contradictions)
@@ -133,7 +133,7 @@ def test_load_that_comes_and_goes_is_not_blamed_on_the_network(exchanges, loaded
 def test_each_row_shows_its_fastest_and_slowest_turn():
     timed = results()
     slow_down(timed["turns"][2], 0.25)
-    assert "the program's own 1,000 ms 1,000 to 1,250 ms 1.00" in words_of(findings_of(timed, None, ""))
+    assert "the program's own 1,000 ms 1,000 to 1,250 ms 1.00" in words_of(findings_of(timed, ""))
 
 
 @pytest.mark.parametrize(("network", "cause"), [(0.0, "optimizer"), (0.5, "network")])
@@ -144,7 +144,7 @@ def test_an_optimizer_that_sends_is_named_with_its_time(network, cause):
         if turn["exchange"] == "none":
             slow_down({"workers": turn["workers"][:1]}, -0.7)
         turn["workers"][1]["sending"] = ["ZeroRedundancyOptimizer"]
-    findings = findings_of(timed, None, "")
+    findings = findings_of(timed, "")
     assert findings.cause == cause
     assert findings.step["slower workers"] == pytest.approx(0)
     assert "sends by itself: ZeroRedundancyOptimizer. Its step takes 700 ms" in words_of(findings)
@@ -153,7 +153,7 @@ def test_an_optimizer_that_sends_is_named_with_its_time(network, cause):
 
 def test_the_advised_command_reaches_a_shell_word_for_word():
     words = ["printf", "%s\\0", "two words", "it's", '"$(touch x)"', "a;b", "*", "", "é\n", "{0}", "[bold]"]
-    line = advice_lines(findings_of(results(), None, ""), words)[-1]
+    line = advice_lines(findings_of(results(), ""), words)[-1]
     assert subprocess.run(["sh", "-c", line], capture_output=True, text=True).stdout.split("\0")[:-1] == words[2:]
 
 
@@ -167,13 +167,13 @@ def test_the_advised_command_reaches_a_shell_word_for_word():
     ],
 )
 def test_the_advice_has_as_many_bits_as_are_nearly_the_fastest(seconds, command):
-    findings = findings_of(results(exchanges=dict(zip(("16 bits", "4 bits", "2 bits"), seconds, strict=True), own=2.0)), None, "")
+    findings = findings_of(results(exchanges=dict(zip(("16 bits", "4 bits", "2 bits"), seconds, strict=True), own=2.0)), "")
     assert advice_lines(findings, COMMAND)[-1] == f"  disttrain {command} torchrun 'secret project.py'"
 
 
-def test_a_second_start_adds_its_rows_and_missing_ones_are_told():
-    findings = findings_of(results(exchanges={"own": 3.0}), results(exchanges={"own": 1.0}), "the program has ended")
-    assert {name: each.step_seconds for name, each in findings.exchanges.items()} == {"own": 4.0, "exact": 2.0, "none": 1.0}
+def test_missing_rows_are_told():
+    findings = findings_of(results(exchanges={"own": 3.0}), "the program has ended")
+    assert {name: each.step_seconds for name, each in findings.exchanges.items()} == {"own": 4.0, "none": 1.0}
     block = "\n".join(block_lines(findings))
     assert "not timed, because the program has ended" in block
     assert "No loss was measured" in block
@@ -184,4 +184,4 @@ def test_a_second_start_adds_its_rows_and_missing_ones_are_told():
 def test_the_advice_to_accumulate_says_how_to_send_only_once(is_sharded, cure):
     times = results(exchanges={"own": 1.0, "4 bits": 2.0})
     times["setting"]["is_sharded"] = is_sharded
-    assert cure in words_of(findings_of(times, None, ""))
+    assert cure in words_of(findings_of(times, ""))

@@ -72,7 +72,7 @@ def plain_and_attached(habit):
     plain = train(*built(habit), habit)
     with under_attach(host_size=1) as said:
         model, optimizer = built(habit)
-        if "fsdp" in habit:
+        if "hybrid" in habit:
             model(torch.zeros(1, 512))  # the replicas' first weights cross the link here
             model.reshard()
         ours = train(model, optimizer, habit)
@@ -114,14 +114,14 @@ def by_a_call(habit):
     plain = train(*built(habit), habit)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LOCAL_RANK", "0")
-        model, optimizer = built(habit, mesh_inside_hosts("cpu") if "fsdp" in habit else None)
+        model, optimizer = built(habit, mesh_inside_hosts("cpu", "of a delay") if "inside hosts" in habit else None)
         exchange = disttrain.attach(model, optimizer, "quantized")
         train(model, optimizer, habit)
         exchange.finish()
     return plain, exchange.summary()
 
 
-@pytest.mark.parametrize("habit", ["ZeRO", "fsdp", "fsdp, hybrid"])
+@pytest.mark.parametrize("habit", ["ZeRO", "fsdp", "fsdp, inside hosts", "fsdp, hybrid"])
 def test_a_call_of_attach_has_the_same_baseline(launched, habit):
     for plain, summary in launched(2, by_a_call, habit):
         assert summary["own_exchange"]["bytes"] == pytest.approx(plain, rel=0.04)

@@ -2,14 +2,12 @@
 
 from contextlib import ExitStack, contextmanager
 
-import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import disttrain
-from disttrain.core.errors import UserError
 from disttrain.strategies import DDPCastConfig, EControlConfig
 from disttrain.tools.programs.exchanges import SwitchableFSDP
 from disttrain.tools.programs.sharded_hook import hook_into_shards, start_replicas_alike
@@ -94,8 +92,6 @@ def test_replicas_that_were_seeded_differently_end_with_the_weights_of_attach(wo
 
 def on_one_mesh(world):
     model = sharded(host_size=2)
-    with pytest.raises(UserError, match="start it on several hosts"):
-        hook_into_shards(model, EControlConfig(), ExitStack())
     switchable = SwitchableFSDP(model, lambda _: None)
     exact = gradients_of(world, model, "plain")
     num_collectives = model.blocks[0].weight.device_mesh.get_group(0)._get_sequence_number_for_group
@@ -118,8 +114,7 @@ def on_one_mesh(world):
     in_pauses.clear()
     torch.testing.assert_close(gradients_of(world, model, "plain"), exact, rtol=0, atol=0)
     assert not in_pauses
-    return switchable.takes_strategies
 
 
-def test_one_mesh_takes_no_strategy_and_a_trial_pauses_its_clock_for_every_collective(workers):
-    assert workers(2, on_one_mesh) == [False, False]
+def test_on_one_mesh_a_trial_pauses_its_clock_for_every_collective(workers):
+    workers(2, on_one_mesh)
