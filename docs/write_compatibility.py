@@ -30,7 +30,7 @@ NOTES = """
 - **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](strategies.md#optimizers).
 - **Sharded:** [`training.sharding=fsdp`](sharding.md), with every optimizer. A sharded Trainer needs `join=`
-  for rounds and gossip.
+  for rounds and gossip. [A full shard](sharding.md#a-full-shard) takes the strategies that average gradients, without a delay.
 - **DeepSpeed and FSDP1** are refused: take [FSDP2's settings for your stage](sharding.md#from-deepspeed-or-fsdp1).
 - **`auto`** is `thin_link` with rounds that fit the link. If the link carries about 2 bits for each parameter and step, or more,
   it averages gradients instead, except in elastic runs and [a few other cases](strategies.md#let-auto-choose).

@@ -131,7 +131,7 @@ class TorchWorld(World):
         self._in_place("gather", partial(_all_gather, rows.view(-1), own), own, rows)
 
     def scatter_sum_into_(self, own: Tensor, rows: Tensor) -> None:
-        """Fills ``own [b]`` with the sum of the rows that all workers have for this one, by the backend's reduce-scatter."""
+        """Fills ``own [b]`` with the sum of the workers' rows for it, by the backend's reduce-scatter, also in place."""
         self._in_place("scatter_sum", partial(_reduce_scatter, own, rows.view(-1)), rows, rows)
 
     def _in_place(self, name: str, collective: Callable[..., object], sent: Tensor, rows: Tensor) -> None:

@@ -343,3 +343,22 @@ def test_all_turns_of_a_profile_share_two_communicators(sharded):
         return [each.size for each in RECORDER.trace.communicators if each.is_ours]
 
     assert on_the_machine(run) == [2, 2]
+
+
+@pytest.mark.slow
+def test_a_full_shard_of_llama_8b_keeps_its_bits_times_launches_and_memory():
+    case = Case("llama-8b", strategy="quantized", sharded=True, full_shard=True, kernels=True)
+    ours = measure(case, [10, 25])
+    by_torch = measure(replace(case, strategy=TORCH), [10])
+    parameters = 16 * ours.memory.parameters
+    assert 8 * ours.counts.bytes_by(between_hosts=True) / parameters <= 5
+    assert ours.times[10].step_seconds <= 4.2
+    assert ours.times[25].step_seconds <= 2.45
+    assert ours.counts.launches["exchange"] <= 7000
+    assert ours.memory.reserved[10].total() - by_torch.memory.reserved[10].total() <= 2 * parameters / 8 + 1.5e9
+
+
+def test_torch_sends_a_third_less_if_backward_gathers_inside_each_host():
+    case = Case(gpus=2, strategy=TORCH, sharded=True, full_shard=True)
+    full, in_hosts = (measure(each, []).counts for each in (case, replace(case, strategy="torch-in-hosts")))
+    assert 0.6 < in_hosts.bytes_by(between_hosts=True) / full.bytes_by(between_hosts=True) < 0.85

@@ -43,19 +43,15 @@ class HostGroups:
     def sum_inside_(self, own: Tensor, buffer: Tensor, factor: float) -> Tensor:
         """Adds the ``buffer [N, n]`` of this host's processes, and multiplies the sums by ``factor``.
 
-        This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, which may lie in
-        the buffer's memory.
+        This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
+        memory. With memory of their own, they would leave holes between a GPU's lasting gradients.
         """
-        others = buffer[: self.num_hosts - 1] if self.per_host == 1 else buffer.new_empty(self.num_hosts - 1, buffer.shape[1])
+        others = buffer[: self.num_hosts - 1]
         sums = [*others[: self.host], own, *others[self.host :]]
         for total, rows in zip(sums, buffer.split(self.per_host), strict=True):
-            if self.per_host == 1:
-                torch.mul(rows[0], factor, out=total)
-            else:
-                self.inside.scatter_sum_into_(total, rows)
-        if self.per_host > 1 and factor != 1:
-            own.mul_(factor)
-            others.mul_(factor)
+            if self.per_host > 1:
+                self.inside.scatter_sum_into_(rows[self.local_rank], rows)
+            torch.mul(rows[self.local_rank], factor, out=total)
         return others
 
     def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
