@@ -141,7 +141,8 @@ class TorchWorld(World):
             self._check_order(name, rows)
             wire_bytes = transpose_wire_bytes(rows.nbytes, self.size)
             self.traffic.add(sent.nbytes, wire_bytes, self.hosts.in_a_ring(wire_bytes))
-            collective(group=self._group(rows))
+            with torch.inference_mode(rows.is_inference()):  # a lane's thread does not have its caller's mode
+                collective(group=self._group(rows))
             return rows.new_empty(0)  # a job's result may share no memory
 
         call.__qualname__ = name

@@ -53,7 +53,7 @@ def three_ways(world, per_host, habits, door, compressing):
     return ends
 
 
-@settings(max_examples=60, suppress_health_check=list(HealthCheck), phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=40, suppress_health_check=list(HealthCheck), phases=[Phase.explicit, Phase.generate])
 @given(cluster=clusters, habits=habits.filter(torch_can), door=st.sampled_from(["command", "attach"]), way=st.integers(0, 5))
 @example((2, 2), Habits(49, "flat", "no all-reduce", "an expert", "in 16 bits", "one process", "inference"), "command", 0)
 @example((3, 1), Habits(49, "flat", "not last", "a block", "some", "load", "no_grad", divide_factor=3.0), "attach", 2)

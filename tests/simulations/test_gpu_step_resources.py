@@ -337,7 +337,7 @@ def test_all_turns_of_a_profile_share_two_communicators(sharded):
             model.register_comm_hook(None, switchable.reduce)
         for config in [*STRATEGIES.values()] * 2:
             with ExitStack() as turn:
-                switchable.exchange_by(config, turn)
+                switchable.exchange_by(config, lambda _: 1.0, turn)
                 model(on_gpu()).backward()
                 model.zero_grad()
         return [each.size for each in RECORDER.trace.communicators if each.is_ours]
