@@ -15,8 +15,12 @@ def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-
     DDP stores a gradient with its parameter's strides, and a complex one as pairs of reals. ``GradBucket.gradients()`` ignores
     both. A view need not be contiguous: ``reshape`` then gives a copy in logical order, and ``view`` fails.
     """
+    parameters = bucket.parameters()
+    if all(parameter.is_contiguous() and not parameter.is_complex() for parameter in parameters):
+        places = bucket.buffer().split([parameter.numel() for parameter in parameters])
+        return [place.view(parameter.shape) for place, parameter in zip(places, parameters, strict=True)]
     views = []
-    for place, parameter in zip(places_in(bucket), bucket.parameters(), strict=True):
+    for place, parameter in zip(places_in(bucket), parameters, strict=True):
         real = as_reals(parameter)
         if is_permuted(real):
             views.append(place.as_strided(real.shape, real.stride()))
