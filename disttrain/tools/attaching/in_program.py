@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from inspect import signature
 from typing import Any, NoReturn
 from weakref import WeakSet
 
@@ -18,7 +19,7 @@ from disttrain.tools.programs.presence import (
     reminding_of_the_other_hosts,
 )
 from disttrain.tools.programs.watch import Guest, ModelWatch
-from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.process.rendezvous import connect_launched_hosts
 
 ONLY_IN_TRAINERS = (
     "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
@@ -39,13 +40,13 @@ class InProgram:
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Selects the network interface before the program makes the process group of its launcher."""
-        if not is_the_launchers_group(original, args, kwargs):  # the other hosts would not come to a meeting
-            original(*args, **kwargs)
-            return
-        with reminding_of_the_other_hosts():
-            prepare_gloo()
+        if is_the_launchers_group(original, args, kwargs):  # for any other, the other hosts would not come to a meeting
+            timeout = signature(original).bind_partial(*args, **kwargs).arguments.get("timeout")
+            with reminding_of_the_other_hosts():
+                connect_launched_hosts(timeout)
         original(*args, **kwargs)
-        announce_presence(self._task)
+        with suppress(RuntimeError):  # the stores of the backends fake and mpi keep nothing
+            announce_presence(self._task)
 
     def build_optimizer(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Changes nothing. The guest exists from this call on, and so sees the steps of a program that builds no DDP."""
@@ -84,5 +85,5 @@ class InAttachedProgram(InProgram):
         return "" if self._layers.optimizer is None else ONLY_IN_TRAINERS.format("the setting optimizer")
 
     def _leave_a_receipt(self) -> None:
-        with suppress(FileNotFoundError):  # a launcher has started this process on another host
+        with suppress(OSError):  # a launcher has started this process on another host, or as another user
             self._instructions.receipt.touch()

@@ -257,10 +257,19 @@ def prepare_gloo(group: ProcessGroup | None = None) -> None:
         if "cpu:gloo" not in dist.get_backend_config(group):
             ranks = dist.get_process_group_ranks(group)
             connect_hosts(Rendezvous(default_store(), dist.get_rank(), ranks, timeout_of(group) or MEETING))
-    elif _launcher_serves():
+    else:
+        connect_launched_hosts(None)
+
+
+def connect_launched_hosts(timeout: timedelta | None) -> None:
+    """Selects the interface before the program makes its process group, which will get the ``timeout``.
+
+    A shorter timeout than the usual one does not count, because nccl makes a group without waiting for the other workers.
+    """
+    if _launcher_serves():
         info = RankInfo.from_environment()
         if not info.one_host:
-            connect_hosts(launcher_rendezvous(info, MEETING))
+            connect_hosts(launcher_rendezvous(info, max(MEETING, timeout or MEETING)))
 
 
 def first_rank_here(local_rank: int | None = None) -> int | None:

@@ -3,8 +3,12 @@
 import copy
 import io
 import os
+import time
 import zipfile
 from contextlib import nullcontext
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,8 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.errors import UserError
+from disttrain.tools.programs import presence
 from disttrain.tools.programs.averaging import STEPS_TO_NOTICE
 from disttrain.tools.programs.presence import is_the_launchers_group
+from disttrain.worlds.process import rendezvous
 from tests.tools.programs.attached import under_attach
 
 pytestmark = pytest.mark.new_processes
@@ -183,6 +189,62 @@ def groups_of_its_own():
 
 def test_one_worker_may_make_a_group_of_its_own(launched):
     assert launched(2, groups_of_its_own, timeout=60)[0] == "one process: it has no strategy"
+
+
+def late_for_sharding(folder):
+    """As under ``mp.spawn``, srun or Fabric, the program knows its rank without torchrun's variable."""
+    rank = int(os.environ.pop("RANK"))
+    with under_attach("strategy.name=ddp") as said, patch.object(presence, "SECONDS_BEFORE_MEETING", 1.0):
+        dist.init_process_group("gloo", f"file://{folder}/meet", rank=rank, world_size=2)
+        dist.barrier()
+        time.sleep(3 * rank)  # it loads the checkpoint
+        model = fsdp.fully_shard(network())
+        model(torch.ones(1, 64)).sum().backward()
+    return str(said)
+
+
+def test_a_late_process_is_not_taken_for_one_without_disttrain_in_a_group_of_the_programs_own(launched, tmp_path):
+    assert "keeps FSDP's own exchange" in launched(2, late_for_sharding, tmp_path, timeout=60)[0]
+
+
+def with_a_fake_group():
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    with under_attach():
+        dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=8)
+        return dist.get_world_size()
+
+
+def test_a_tool_may_estimate_its_memory_in_a_fake_group(launched):
+    assert launched(1, with_a_fake_group) == [8]
+
+
+def first_of_two_hosts(seconds):
+    os.environ["WORLD_SIZE"] = "2"  # the other host never comes
+    timeout = None if seconds is None else timedelta(seconds=seconds)
+    with under_attach(host_size=1), patch.object(rendezvous, "MEETING", timedelta(seconds=2)):
+        start = time.monotonic()
+        with pytest.raises(RuntimeError, match="for worker 1 to start"):
+            dist.init_process_group("gloo", timeout=timeout)
+    return time.monotonic() - start
+
+
+@pytest.mark.parametrize(("seconds", "least"), [(4, 4), (0.5, 2), (None, 2)])
+def test_the_hosts_wait_for_each_other_at_least_as_long_as_the_program_allows(launched, seconds, least):
+    assert launched(1, first_of_two_hosts, seconds, timeout=60)[0] >= least
+
+
+def without_the_right_to_a_receipt():
+    """A job's script may start the training as another user."""
+    with under_attach() as said, patch.object(Path, "touch", side_effect=PermissionError):
+        dist.init_process_group("gloo")
+        model = DistributedDataParallel(network())
+        train(model, torch.optim.SGD(model.parameters(), 0.1), 1)
+    return str(said)
+
+
+def test_a_process_that_cannot_write_into_the_commands_folder_trains_on(launched):
+    assert "less than torch DDP's" in launched(2, without_the_right_to_a_receipt)[0]
 
 
 @pytest.mark.parametrize(
