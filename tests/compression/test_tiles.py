@@ -1,5 +1,6 @@
 """Tiles hold every entry once, keep rows and columns apart, and give the same bits on every way through the code."""
 
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -13,9 +14,12 @@ from disttrain.compression.row_column.scattered import MOST_TENSORS
 from disttrain.compression.tiles.compressor import RowColumnInTiles
 from disttrain.compression.tiles.plan import Tiling
 from disttrain.compression.tiles.stack import TileStack
-from disttrain.strategies import QuantizedConfig
+from disttrain.strategies import EControlConfig, QuantizedConfig
+from disttrain.worlds import TorchWorld
 from simulations.shared.architectures import ARCHITECTURES
 from tests.compression.small_stacks import SHAPES, begun, drawn, layout_of, mean_of, small_stacks
+from tests.fake_cuda import CUDA, FakeCuda
+from tests.fake_machine import machine
 
 any_shape = st.lists(st.integers(1, 70), min_size=0, max_size=2).map(tuple) | st.sampled_from(SHAPES)
 any_shapes = st.lists(any_shape, min_size=1, max_size=8)
@@ -106,6 +110,28 @@ def test_the_mean_in_place_has_the_bits_and_the_bytes_of_the_general_way(shapes,
     portions = [[unit] for unit in in_place.layout.units]
     assert torch.equal(mean_of(in_place, gradients, portions), mean_of(general, gradients))
     assert in_place.world.traffic.wire_bytes == general.world.traffic.wire_bytes == in_place.mean.wire_bytes
+
+
+def means_by_its_own_back_end(world, config):
+    """The workers take C, torch on a CPU, and torch on a GPU. One row of the first matrix has no gradient on any of them."""
+    layout = layout_of(SHAPES)
+    gradients = torch.randn(3, 1, layout.d, generator=torch.Generator().manual_seed(world.rank))
+    gradients[..., :64] = 0
+    with [nullcontext(), without_c(), machine(FakeCuda())][world.rank], small_stacks(2**15):
+        if world.rank == 2:
+            world = TorchWorld(world.group, device=CUDA)
+        strategy = config.build()
+        strategy.begin(torch.zeros(1, layout.d, device=world.device), layout, world)
+        return torch.stack([mean_of(strategy, each.to(world.device)).cpu() for each in gradients])
+
+
+@pytest.mark.parametrize("reducer", ["gather", "two_phase"])
+@pytest.mark.parametrize("config", [QuantizedConfig, EControlConfig])
+def test_workers_with_different_back_ends_get_equal_bits(workers, config, reducer):
+    first, *others = workers(3, means_by_its_own_back_end, config(reducer=reducer))
+    assert first.any()
+    for other in others:
+        assert torch.equal(other.view(torch.int32), first.view(torch.int32))  # with the signs of zeros
 
 
 @pytest.mark.parametrize("reducer", ["gather", "two_phase"])

@@ -71,12 +71,11 @@ def decode_mean(payloads: Tensor, geometry: Geometry, in_any_order: bool, out: T
         else:
             mean = out[..., piece.entries].unflatten(-1, shape)
         # `levels` is [..., n, bands, height, columns], so the senders are its axis -4.
-        if senders == 1:
-            torch.mul(levels[..., 0, :, :, :], row_scales[..., 0, :, :, :], out=mean)
-        elif in_any_order:
+        if in_any_order and senders > 1:
             torch.sum(levels * (row_scales / senders), dim=-4, out=mean)
         else:
-            total = out.new_zeros(())  # the first sender then overwrites `mean`, which need not be cleared
+            # The first sender overwrites `mean`, which need not be cleared. Its -0.0 becomes 0.0, as in every other back end.
+            total = torch.zeros((), dtype=out.dtype, device=out.device)
             for sender_levels, sender_scales in zip(levels.unbind(-4), row_scales.unbind(-4), strict=True):
                 total = torch.addcmul(total, sender_levels, sender_scales, value=1 / senders, out=mean)
         if is_padded:
