@@ -116,15 +116,16 @@ def resuming_0_3_0(world):
         first, again = (Loop(world, "auto", **THIN_LINK) for _ in range(2))
         first.train(range(8))
         state = copy.deepcopy(first.exchange.state_dict())
+        again.module.load_state_dict(first.module.state_dict())
+        again.optimizer.load_state_dict(copy.deepcopy(first.optimizer.state_dict()))
+        straight = first.train(range(8, 12))
+        first.exchange.finish()
     del state["strategy"]["gradients.norm_limit"]
     state["driver"]["arrangement"] = {"group_size": 1, "gradients": 3, "may_compress": 1}
-    again.module.load_state_dict(first.module.state_dict())
-    again.optimizer.load_state_dict(copy.deepcopy(first.optimizer.state_dict()))
     again.exchange.load_state_dict(state | {"format": 7})
-    results = [loop.train(range(8, 12)) for loop in (first, again)]
-    for loop in (first, again):
-        loop.exchange.finish()
-    return results
+    resumed = again.train(range(8, 12))
+    again.exchange.finish()
+    return straight, resumed
 
 
 def test_a_run_of_auto_from_release_0_3_0_goes_on_with_its_full_error(workers):
