@@ -1,0 +1,1 @@
+"""A model that is sharded over all hosts: `link.py` measures its bytes and its time, and `losses.py` what compression costs."""
