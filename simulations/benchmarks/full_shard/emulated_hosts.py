@@ -9,16 +9,18 @@ script reads the clock, and the kernel's count of the bytes that have left each 
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from disttrain.tools.emulation.network import INTERFACE, Network, check_machine, isolated, parse_link
+from disttrain.worlds.process.shutdown import STOP_SIGNALS, leave
 
 MASTER = "10.77.0.1"
 """The address of the first host, inside the emulated network."""
@@ -39,6 +41,19 @@ class Measured(NamedTuple):
     step_seconds: float
     step_bytes: float
     """Sent by the host that sends most. Both figures are means of the steady steps."""
+
+
+def with_hosts(num_hosts: int, work: Callable[[Network], None]) -> int:
+    """Calls ``work`` in a child process with a network of its own, and returns the exit code. All hosts end with that child."""
+
+    def inside(_: object) -> int:
+        for number in STOP_SIGNALS:
+            signal.signal(number, lambda received, _: leave(128 + received))
+        work(Network([parse_link(FAST)] * num_hosts))
+        return 0
+
+    check_machine()
+    return isolated(inside)
 
 
 def torchrun(num_hosts: int, per_host: int = 2) -> list[str]:
@@ -99,14 +114,12 @@ def main() -> int:
     parser.add_argument("command", nargs="+")
     options = parser.parse_args()
 
-    def work(_: object) -> int:
-        measured = measure(Network([parse_link(FAST)] * options.hosts), options.hosts, options.link, options.command)
+    def work(network: Network) -> None:
+        measured = measure(network, options.hosts, options.link, options.command)
         print(*measured.lines, sep="\n")
         print(f"A steady step takes {measured.step_seconds:.3f} s, and a host sends {measured.step_bytes:.0f} bytes in it.")
-        return 0
 
-    check_machine()
-    return isolated(work)
+    return with_hosts(options.hosts, work)
 
 
 if __name__ == "__main__":

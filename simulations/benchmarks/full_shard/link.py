@@ -19,8 +19,8 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
 
-from disttrain.tools.emulation.network import Network, check_machine, isolated, parse_link
-from simulations.benchmarks.full_shard.emulated_hosts import FAST, Measured, measure, torchrun
+from disttrain.tools.emulation.network import Network
+from simulations.benchmarks.full_shard.emulated_hosts import FAST, Measured, measure, torchrun, with_hosts
 from simulations.shared.gain import more_steps
 from simulations.shared.learning_rates import TUNING_SEED, best_rate
 from simulations.shared.places import ROOT
@@ -112,17 +112,15 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, default=ROOT / "runs" / "full_shard")
     options = parser.parse_args()
 
-    def work(_: object) -> int:
-        runs = Runs(Network([parse_link(FAST)] * max(options.hosts)), options.folder)
+    def work(network: Network) -> None:
+        runs = Runs(network, options.folder)
         if options.what == "bits":
             print(table_of_bits(runs, options.hosts))
         else:
             print(table_of_times(runs, options.steps, range(options.seeds)))
-        return 0
 
-    check_machine()
     options.folder.mkdir(parents=True, exist_ok=True)
-    return isolated(work)
+    return with_hosts(max(options.hosts), work)
 
 
 if __name__ == "__main__":
