@@ -31,12 +31,12 @@ def dpo(training: Training) -> float:
     """Prefers the true continuation to one that the pretrained model has sampled. Returns DPO's loss on held-out pairs."""
     rows = [
         {"prompt": _text(chosen[:PROMPT]), "chosen": _text(chosen[PROMPT:]), "rejected": _text(rejected[PROMPT:])}
-        for chosen, rejected in zip(*_pairs("train"), strict=True)
+        for chosen, rejected in zip(*pairs("train"), strict=True)
     ]
-    reference = _pretrained()
+    reference = pretrained()
     with tempfile.TemporaryDirectory() as folder:
         config = DPOConfig(folder, beta=BETA, **_recipe(training))
-        model = _trained(training, DPOTrainer(_pretrained(), reference, config, **_data(rows)))
+        model = _trained(training, DPOTrainer(pretrained(), reference, config, **_data(rows)))
     return -F.logsigmoid(BETA * (_margins(model) - _margins(reference))).mean().item()
 
 
@@ -45,7 +45,7 @@ def grpo(training: Training) -> float:
     rows = [{"prompt": _text(each), "given": each.tolist()} for each in _snippets("train")[:, :PROMPT]]
     with tempfile.TemporaryDirectory() as folder:
         config = GRPOConfig(folder, num_generations=4, max_completion_length=ANSWER, **_recipe(training))
-        model = _trained(training, GRPOTrainer(_pretrained(), used_tokens, config, **_data(rows)))
+        model = _trained(training, GRPOTrainer(pretrained(), used_tokens, config, **_data(rows)))
     prompts = _snippets("validation")[:, :PROMPT]
     answers = _continued(model, prompts, top_k=0)[:, PROMPT:]
     return fmean(used_tokens(answers.tolist(), prompts.tolist()))
@@ -80,7 +80,7 @@ def _trained(training: Training, trainer: Trainer) -> PreTrainedModel:
     return trainer.model
 
 
-def _pretrained() -> PreTrainedModel:
+def pretrained() -> PreTrainedModel:
     model = small_pythia.Model().inner
     model.config.vocab_size = small_pythia.VOCABULARY
     for config in (model.config, model.generation_config):
@@ -115,10 +115,10 @@ def _snippets(split: str) -> Tensor:
 
 
 @cache
-def _pairs(split: str) -> tuple[Tensor, Tensor]:
+def pairs(split: str) -> tuple[Tensor, Tensor]:
     """Returns the chosen and the rejected snippets, which have the same prompts."""
     chosen = _snippets(split)
-    rejected = _continued(_pretrained(), chosen[:, :PROMPT])
+    rejected = _continued(pretrained(), chosen[:, :PROMPT])
     differs = (chosen != rejected).any(1)
     return chosen[differs], rejected[differs]
 
@@ -133,7 +133,7 @@ def _continued(model: PreTrainedModel, prompts: Tensor, **sampling: Any) -> Tens
 
 def _margins(model: PreTrainedModel) -> Tensor:
     """Returns the log-odds of each held-out chosen answer against the rejected one. As in TRL, answers include their end."""
-    chosen, rejected = (_log_probabilities(model, F.pad(each, (0, 1), value=END)) for each in _pairs("validation"))
+    chosen, rejected = (_log_probabilities(model, F.pad(each, (0, 1), value=END)) for each in pairs("validation"))
     return (chosen - rejected).sum(1)
 
 

@@ -1,0 +1,102 @@
+"""What do gradients in four bits, and a copy of the weights that follows in few bits, cost a full shard's loss?
+
+    python -m simulations.benchmarks.full_shard.losses [--known] [--tasks scratch-adamw dpo] [--outcomes FILE]
+
+Two hosts train the tasks of `second_machine`, and DPO. One host alone and DDP each get a search of rates, on a seed of its own.
+The others keep DDP's rate. Every outcome is stored, and no stored training is repeated. It needs the extra hf, and downloads
+pythia-14m and SmolLM2-135M-Instruct.
+"""
+
+import argparse
+import math
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import NamedTuple
+
+import torch
+
+from simulations.benchmarks.four_tasks.study import Study
+from simulations.benchmarks.four_tasks.tables import share_with_error
+from simulations.benchmarks.four_tasks.training import Outcome
+from simulations.benchmarks.full_shard.trainings import ALONE, DDP, DPO, Training, train
+from simulations.benchmarks.second_machine.tasks import ALL_OF_A_REAL_MODEL, Case
+from simulations.shared.learning_rates import best_rate
+from simulations.shared.places import RESULTS
+from simulations.shared.tables import markdown
+
+OUTCOMES = RESULTS / "full_shard.jsonl"
+WEIGHT_BITS = ("exact", 4, 2)
+FIRST_SEED = 21
+
+
+class Row(NamedTuple):
+    title: str
+    case: Case
+    num_seeds: int = 3
+    steps: int = 800
+    is_tuned: bool = True
+
+
+ROWS = {
+    "scratch-adamw": Row("from scratch, AdamW", Case("scratch", "adamw", 4e-3), num_seeds=6),
+    "scratch-muon": Row("from scratch, Muon", Case("scratch", "muon", 1.6e-2), num_seeds=6),
+    "all-adamw": Row("fine-tuning, AdamW", Case("all", "adamw", 1e-4)),
+    "all-muon": Row("fine-tuning, Muon", Case("all", "muon", 1e-4)),
+    "dpo": Row("DPO at 5e-7, AdamW", DPO, is_tuned=False),
+    "smollm": Row("SmolLM2-135M, AdamW", ALL_OF_A_REAL_MODEL, num_seeds=1, steps=64, is_tuned=False),
+}
+
+
+def rate_of(study: Study, row: Row, method: str | int) -> float:
+    if not row.is_tuned:
+        return row.case.first_rate
+    baseline = ALONE if method == ALONE else DDP
+    return best_rate(lambda lr: study.score(Training(row.case, baseline, row.steps, lr)), row.case.first_rate)
+
+
+def losses_of(study: Study, row: Row, method: str | int) -> list[float]:
+    """Returns a loss for each seed. DPO's progress counts from its start, which therefore takes the place of one host alone."""
+    if row.case == DPO and method == ALONE:
+        return [math.log(2)] * row.num_seeds
+    lr = rate_of(study, row, method)
+    return [study.score(Training(row.case, method, row.steps, lr, FIRST_SEED + seed)) for seed in range(row.num_seeds)]
+
+
+def table(study: Study, rows: Sequence[Row]) -> str:
+    """Has the shares of DDP's gain, and by how much exact weights lead those in four bits, with standard errors over seeds."""
+    lines = []
+    for row in rows:
+        alone, ddp, exact, four, two = (losses_of(study, row, method) for method in (ALONE, DDP, *WEIGHT_BITS))
+        gain = fmean(alone) - fmean(ddp)
+        leads = [(coded - uncoded) / gain for coded, uncoded in zip(four, exact, strict=True)]
+        if row.num_seeds == 1:
+            cells = [f"{(alone[0] - loss) / gain:.3f}" for [loss] in (exact, four, two)] + [f"{leads[0]:.3f}"]
+        else:
+            figures = [share_with_error(alone, ddp, each) for each in (exact, four, two)]
+            figures.append((fmean(leads), stdev(leads) / math.sqrt(row.num_seeds)))
+            cells = [f"{mean:.3f} ± {error:.3f}" for mean, error in figures]
+        baselines = [f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}"]
+        lines.append([row.title, str(row.num_seeds), *baselines, *(cell.replace("-", "−") for cell in cells)])
+    return markdown(["task", "seeds", "loss alone", "DDP", "exact weights", "4 bits", "2 bits", "exact less 4 bits"], lines)
+
+
+def timed(training: Training) -> Outcome:
+    start = time.process_time()
+    return Outcome(round(train(training), 6), round(time.process_time() - start))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tasks", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--known", action="store_true", help="train nothing")
+    parser.add_argument("--outcomes", type=Path, default=OUTCOMES)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    study = Study(options.outcomes, None if options.known else timed)
+    print(table(study, [ROWS[name] for name in options.tasks]))
+
+
+if __name__ == "__main__":
+    main()
