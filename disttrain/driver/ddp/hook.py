@@ -24,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
+from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
@@ -135,6 +136,8 @@ class DDPRoute(GradientRoute):
             raise RuntimeError(
                 "torch.compile's python reducer ignores hooks: set torch._dynamo.config.optimize_ddp to True first"
             )
+        if self._strategy.gradients is not None:  # torch's own all-reduce can be replayed
+            refuse_graph_capture()
         self.called = True
         if bucket.is_last():
             self.exchanges += 1

@@ -23,6 +23,7 @@ from disttrain.driver.full_shard import blocks as fsdp
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.gain import OwnExchange
+from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.sharded.counting import parameter_groups
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.messages import Row
@@ -88,6 +89,7 @@ class GatheredWeights:
     # --- passes --------------------------------------------------------------------------------------------------------
 
     def _before_forward(self, gathers: list["_AllGather"], part: nn.Module, _: Any) -> None:
+        refuse_graph_capture()
         if not _is_in_backward() and (self._outermost is None or part is self._module):  # an interrupted pass has had no end
             self._outermost = part
             self._unchecked = gathers

@@ -30,6 +30,7 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
 from disttrain.driver.routes.in_step import OWN_GRADIENT, StepRoute
@@ -187,6 +188,7 @@ class FSDPRoute(ShardsInTheStep):
 
         Reentrant checkpointing runs a block under ``no_grad``. That pass counts too, if the model was called with gradients.
         """
+        refuse_graph_capture()
         is_recomputing = torch._C._current_graph_task_id() >= 0  # checkpointing repeats forward passes inside backward
         if block in self._roots and not is_recomputing:
             self._in_backward = False

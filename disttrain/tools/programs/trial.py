@@ -26,6 +26,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.ddp.switches import own_hook_of
+from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.handshake import introduce
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.strategies.every_step import InGroupsConfig
@@ -101,6 +102,7 @@ class ProgramTrial(Guest):
         self._write()
 
     def before_pass(self, model: nn.Module) -> None:
+        refuse_graph_capture()
         if self._clock is None:
             self._start_the_clock(next(model.parameters()).device)
         assert self._clock is not None
