@@ -6,6 +6,7 @@ This file must not have ``from __future__ import annotations``: DDP checks the h
 """
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -47,6 +48,7 @@ class Switchable(ABC):
     def __init__(self, module: nn.Module, on_exchange: Callable[["Switchable"], None]) -> None:
         self.module = module
         self._on_exchange = on_exchange
+        self._exchanges = Counter[int]()  # for each parameter; DDP's are exchanged together
         self.trained = [each for each in module.parameters() if each.requires_grad]
         self.device = self.trained[0].device
 
@@ -61,8 +63,14 @@ class Switchable(ABC):
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         """Lets a strategy average the gradients until ``undo`` is closed. All processes must call it, outside backward."""
 
-    def _note_an_exchange(self, *_: Tensor) -> None:
+    @property
+    def num_exchanges(self) -> int:
+        """How often any one gradient was exchanged so far. Several passes may each reduce only some blocks."""
+        return max(self._exchanges.values(), default=0)
+
+    def _note_an_exchange(self, parameter: Tensor | None = None) -> None:
         self.has_trained = True
+        self._exchanges[id(parameter)] += 1
         self._on_exchange(self)
 
 

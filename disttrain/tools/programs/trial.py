@@ -168,7 +168,8 @@ class ProgramTrial(Guest):
             own = self._stepped_after[-1] - self._stepped_after[-2]
         self._passes_in_a_step = self._world.exchange_metadata({"passes": own})[0]["passes"]
         if self._passes_in_a_step:
-            self._results["passes_in_a_step"] = self._passes_in_a_step
+            whole_passes = min(1, self._first.num_exchanges / self._passes)  # a loss in chunks has a pass for the head alone
+            self._results["passes_in_a_step"] = max(1, round(whole_passes * self._passes_in_a_step))
             self._results["setting"] = setting_of(self._world, self._trained_models())
             if os.environ.get("LOCAL_RANK", "0") == "0":
                 logger.info("timing %d steps, in which %d exchanges take turns", ALL_STEPS, len(self._names()))

@@ -30,6 +30,8 @@ class Network(nn.Module):
         self.register_buffer("scale", torch.ones(()))
 
     def forward(self, x, rank):
+        if "chunked" in words:
+            return self.first(x)
         y = self.second(self.first(x).tanh())
         return (self.scale * (y if "unused" in words and rank else self.rare(y)) - x).square().mean()
 
@@ -60,7 +62,8 @@ def work(rank, port):
     else:
         shape, names = ((2, 2), ("replicas", "shards")) if "hybrid" in words else ((2,), ("shards",))
         mesh = dist.device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=names)
-        fully_shard(model.first, mesh=mesh), fully_shard(model, mesh=mesh)
+        for each in [model.first, *[model.second] * ("chunked" in words), model]:
+            fully_shard(each, mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     if "zero" in words:
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
@@ -68,8 +71,15 @@ def work(rank, port):
         if name.startswith(("all_reduce", "all_gather_", "reduce_scatter_")):
             setattr(dist, name, slowly(getattr(dist, name)))
     for step in range(1000):
-        model(batch(step, rank), rank).backward()
-        if "slow" not in words:
+        for _ in range(2 if "twice" in words else 1):
+            output = model(batch(step, rank), rank)
+            if "chunked" in words:  # the head has a backward pass of its own
+                hidden = output.detach().requires_grad_()
+                model.second(hidden).square().mean().backward()
+                output.backward(hidden.grad)
+            else:
+                output.backward()
+        if not words & {"slow", "chunked"}:
             check(step, model, reference)
         optimizer.step(), optimizer.zero_grad()
 
@@ -104,6 +114,12 @@ def test_workers_keep_equal_weights_and_get_the_mean_gradient(tmp_path, monkeypa
         assert float(error) < LARGEST_ERRORS[exchange], (step, exchange)
         assert exchange in ("own", "none") or float(error) > 1e-5, (step, exchange)
     assert findings["sending_optimizers"] == (["ZeroRedundancyOptimizer"] if "zero" in words else [])
+
+
+@pytest.mark.parametrize(("words", "exchanges"), [("sharded chunked", 1), ("sharded chunked twice", 2)])
+def test_passes_that_reduce_different_blocks_are_one_exchange(tmp_path, monkeypatch, words, exchanges):
+    findings, _ = profiled(tmp_path, monkeypatch, words)
+    assert findings["setting"]["passes_in_a_step"] == exchanges
 
 
 @pytest.mark.timed
