@@ -20,7 +20,7 @@ from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
 from disttrain.driver.handshake import handshake_for_attach
-from disttrain.driver.sharded.model import own_row
+from disttrain.driver.sharded.model import own_row, refuse_other_parallelism
 from disttrain.integrations.fixed_sites import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.integrations.request import Request
 from disttrain.strategies import DDPConfig, StrategyConfig
@@ -61,6 +61,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
 
     The last of ``optimizers`` steps, and the others wrap it.
     """
+    refuse_other_parallelism(module)
     prepare_gloo()
     reshard(module)
     everybody = TorchWorld(device=exchange_device(next(module.parameters()).device))

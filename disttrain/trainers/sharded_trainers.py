@@ -34,6 +34,14 @@ def shards_its_model(trainer: Any) -> bool:
     return bool(getattr(trainer, "is_fsdp_enabled", False) or (isinstance(model, nn.Module) and sharded_parts(model)))
 
 
+def has_tensor_parallelism(trainer: Any) -> bool:
+    """Returns whether a Trainer of transformers or Lightning is going to divide its model's layers among processes."""
+    if type(getattr(trainer, "strategy", None)).__name__ == "ModelParallelStrategy":
+        size = trainer.strategy._tensor_parallel_size
+        return bool((trainer.num_devices if size == "auto" else size) > 1)
+    return bool(hasattr(trainer, "get_tp_size") and trainer.get_tp_size() > 1)
+
+
 def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
     """Returns a context in which Accelerate's ``prepare`` replaces the optimizer by one that ``config`` builds on the shards."""
 

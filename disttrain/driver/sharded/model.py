@@ -12,8 +12,10 @@ from torch import Tensor, nn
 
 from disttrain.core.batching import in_batches
 from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
+from disttrain.core.errors import UserError
 from disttrain.core.parameters import check_alike
 from disttrain.driver.sharded.autocast import free_autocast_copies
+from disttrain.driver.sharded.counting import parameter_groups
 from disttrain.driver.sharded.division import Piece
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.worlds.same_start import sync_initial_state
@@ -23,6 +25,10 @@ from disttrain.worlds.torch_world import TorchWorld
 
 MOVED_ENTRIES = 2**24
 """About this many entries of the model move between shards and shard owners at a time."""
+OTHER_PARALLELISM = (
+    "the model has tensor or expert parallelism, which only the command serves: remove the call of disttrain, and put "
+    "`disttrain attach` before the program's launcher"
+)
 Shards = Mapping[str, Tensor]
 
 
@@ -39,6 +45,7 @@ class ShardedModel:
     """
 
     def __init__(self, module: nn.Module, site: ShardGroup, may_offload: bool = False) -> None:
+        refuse_other_parallelism(module)
         self._module = module
         self.after_writing: Callable[[], None] = lambda: None
         self.reshard()
@@ -132,6 +139,14 @@ def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
     named = [*module.named_parameters(), *module.named_buffers()]
     ignored = {name for name, tensor in named if is_sharded(tensor) or tensor.is_meta}
     sync_initial_state(module, TorchWorld(site.group), ignored=ignored)
+
+
+def refuse_other_parallelism(module: nn.Module) -> None:
+    """Raises a UserError if a parameter's mesh has more processes than FSDP uses. A driver would take them for replicas."""
+    for block in parameter_groups(module):
+        fsdps = getattr(block.mesh_info, "shard_mesh_size", 1) * getattr(block.mesh_info, "replicate_mesh_size", 1)
+        if any(each.sharded_param.device_mesh.size() > fsdps for each in block.fsdp_params):
+            raise UserError(OTHER_PARALLELISM)
 
 
 def own_row(mesh: Any) -> list[int]:

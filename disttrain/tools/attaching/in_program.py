@@ -24,6 +24,10 @@ from disttrain.worlds.process.rendezvous import prepare_gloo
 ONLY_IN_TRAINERS = (
     "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
 )
+BESIDE_TENSOR_PARALLELISM = (
+    "the Trainer uses tensor parallelism, beside which disttrain only compresses what FSDP2 sends: take strategy.name=quantized, "
+    "without delay, optimizer and --join"
+)
 
 
 class InProgram:
@@ -66,9 +70,17 @@ class InAttachedProgram(InProgram):
         super().__init__(self._averaging)
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer."""
-        from disttrain.integrations.attach import attach  # a loop does not pay for this import
+        """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer.
 
+        A driver knows no tensor parallelism. So such a Trainer is served like a plain loop, which needs no driver.
+        """
+        from disttrain.integrations.attach import attach  # a loop does not pay for these imports
+        from disttrain.trainers.sharded_trainers import has_tensor_parallelism
+
+        if has_tensor_parallelism(trainer):
+            if not self._averaging.suits_a_loop:
+                raise UserError(BESIDE_TENSOR_PARALLELISM)
+            return original(trainer, *args, **kwargs)
         self._averaging.leave_to_a_trainer()
         with self.watch.in_a_trainer():
             if trainer not in self._trainers:

@@ -112,8 +112,13 @@ class Averaging(Guest):
         self._closing_process: int | None = None  # the one that is yet to print the closing lines
 
     @property
+    def suits_a_loop(self) -> bool:
+        """Whether the settings need no Trainer."""
+        return needs_no_optimizer(self._config) and not self._refusal
+
+    @property
     def _replaces_the_exchange(self) -> bool:
-        return needs_no_optimizer(self._config) and not isinstance(self._config, DDPConfig) and not self._refusal
+        return self.suits_a_loop and not isinstance(self._config, DDPConfig)
 
     # --- the program's models ----------------------------------------------------------------------------------------
 

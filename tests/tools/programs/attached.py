@@ -23,8 +23,8 @@ class Said(list):
 
 
 @contextmanager
-def under_attach(*overrides, host_size=None):
-    """Yields the messages. At its end, the process prints its closing lines."""
+def under_attach(*overrides, host_size=None, also=()):
+    """Yields the messages. At its end, the process prints its closing lines. ``also`` has packages to wrap beside torch."""
     if host_size is not None:
         os.environ.update(LOCAL_RANK=str(int(os.environ["RANK"]) % host_size), LOCAL_WORLD_SIZE=str(host_size))
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -37,7 +37,7 @@ def under_attach(*overrides, host_size=None):
         entry = Instructions("attach", folder, overrides).environment()["PYTHONPATH"].split(os.pathsep)[1]
         finder = sitecustomize._WrappingFinder("attach", entry.rpartition(".")[2])
         for module, function, wrapper in sitecustomize.WRAPPED["attach"]:
-            if module.startswith("torch."):
+            if module.startswith(("torch.", *also)):
                 finder._wrap(import_module(module), function, wrapper)
         for package, module, name in [
             ("torch.distributed", "distributed_c10d", "init_process_group"),
