@@ -131,7 +131,7 @@ class TorchWorld(World):
         self._in_place("gather", partial(_all_gather, rows.view(-1), own), own, rows)
 
     def scatter_sum_into_(self, own: Tensor, rows: Tensor) -> None:
-        """Fills ``own [b]`` with the sum of the rows that all workers have for this one, by the backend's reduce-scatter."""
+        """Fills ``own [b]`` with the sum of the workers' rows for it, by the backend's reduce-scatter, also in place."""
         self._in_place("scatter_sum", partial(_reduce_scatter, own, rows.view(-1)), rows, rows)
 
     def _in_place(self, name: str, collective: Callable[..., object], sent: Tensor, rows: Tensor) -> None:
@@ -141,7 +141,8 @@ class TorchWorld(World):
             self._check_order(name, rows)
             wire_bytes = transpose_wire_bytes(rows.nbytes, self.size)
             self.traffic.add(sent.nbytes, wire_bytes, self.hosts.in_a_ring(wire_bytes))
-            collective(group=self._group(rows))
+            with torch.inference_mode(rows.is_inference()):  # a lane's thread does not have its caller's mode
+                collective(group=self._group(rows))
             return rows.new_empty(0)  # a job's result may share no memory
 
         call.__qualname__ = name
