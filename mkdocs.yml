@@ -45,6 +45,7 @@ nav:
       - docs/preferences.md
       - docs/data.md
       - docs/own_program.md
+      - docs/stacks.md
       - docs/trainers.md
       - docs/own_loop.md
       - docs/gpus.md
