@@ -32,7 +32,7 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 pytest.register_assert_rewrite(  # so that the assertions of helpers show their values too
     "tests.failed_workers", *(f"tests.{path.parent.name}" for path in Path(__file__).parent.glob("*/__init__.py"))
 )
-pytest_plugins = ["tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic"]
+pytest_plugins = ["tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic", "tests.releases.archives"]
 
 
 @pytest.fixture

@@ -1,14 +1,11 @@
 import shutil
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from tests.releases import instances
+from tests.releases.archives import HERE, folder_of
 from tests.releases.record import set_times
-
-HERE = Path(__file__).parent
-RELEASES = sorted(path.parent.name for path in HERE.glob("*/surface.json"))
 
 
 @pytest.fixture
@@ -17,17 +14,13 @@ def copy_of(tmp_path):
 
     def copy(release, *parts):
         for part in ("configs", "text", *parts):
-            shutil.copytree(HERE / release / part, tmp_path / part)
+            shutil.copytree(folder_of(release) / part, tmp_path / part)
         shutil.copytree(HERE / "programs", tmp_path / "programs")
-        shutil.copy(HERE / release / "rows.jsonl", tmp_path)
+        shutil.copy(folder_of(release) / "rows.jsonl", tmp_path)
         set_times(tmp_path)
         return tmp_path
 
     return copy
-
-
-def having(folder):
-    return [release for release in RELEASES if (HERE / release / folder).exists()]
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
     python -m tests.releases.record
 
-records the last commit, in a folder with that commit's name. By this name, tests find the release's code in the history.
+records the last commit, in an archive with that commit's name. By this name, tests find the release's code in the history.
 """
 
 import argparse
@@ -19,13 +19,13 @@ from pathlib import Path
 import disttrain
 from tests.history import git
 from tests.releases import instances, runs, surface
+from tests.releases.archives import HERE, archive_of, packed
 from tests.releases.processes import python, succeed
 from tests.releases.record_federated import record_federated
 from tests.releases.record_hub import record_hub
 from tests.releases.stable import stable_names
 from tests.releases.version_numbers import numbers
 
-HERE = Path(__file__).resolve().parent
 PROGRAMS = {"attach": "attach_loop.py", "trainer": "trainer_run.py", "lightning_trainer": "lightning_run.py"}
 CHANGED_AT = 10**18
 """The time of the last change of all text files, in nanoseconds. An unfinished folder of tokens remembers it."""
@@ -120,7 +120,7 @@ def main():
     parser.parse_args()
     if git("status", "--porcelain", "disttrain"):
         parser.error("the package has uncommitted changes, and a release is a commit: commit them first")
-    target = HERE / git("rev-parse", "--short=7", "HEAD").decode().strip()
+    target = archive_of(git("rev-parse", "--short=7", "HEAD").decode().strip())
     if target.exists():
         sys.exit(f"{target} exists: a release is recorded once")
     server = multiprocessing.get_context("forkserver")
@@ -135,8 +135,8 @@ def main():
         (folder / "versions.json").write_text(json.dumps(numbers(), indent=1) + "\n")
         refuse_traces_of_this_machine(folder)
         files = [file for file in folder.rglob("*") if file.is_file()]
-        print(f"{target}: {len(files)} files, {sum(file.stat().st_size for file in files) / 1e6:.2f} MB")
-        shutil.move(folder, target)
+        target.write_bytes(packed(folder))
+        print(f"{target}: {len(files)} files in {target.stat().st_size / 1e6:.2f} MB")
 
 
 if __name__ == "__main__":

@@ -61,6 +61,4 @@ def record_federated(folder):
     (folder / "owner/whole/model.safetensors").rename(folder / "expected.safetensors")
     for needless in (folder / "owner/whole", *folder.glob("*/runs/*/logs"), *folder.glob("hub/reserve")):
         shutil.rmtree(needless)
-    for each in folder.rglob(".gitignore"):
-        each.unlink()
     (folder / "lines.json").write_text(json.dumps({"address": address, "owner": owner, "sites": lines}, indent=1) + "\n")

@@ -5,7 +5,7 @@ from itertools import product
 import torch
 from safetensors.torch import load_file
 
-from tests.releases.conftest import HERE
+from tests.releases.archives import folder_of
 
 NEAR = 0.02
 """The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
@@ -29,9 +29,9 @@ def distance(one, other, suffix=""):
 
 
 def assert_ends_as_stored(result, release, name, begun, in_tiles=True):
-    expected = HERE / release / "expected" / f"{name}.safetensors"
-    off = distance(result, expected) / distance(HERE / release / begun, expected)
+    expected = folder_of(release) / "expected" / f"{name}.safetensors"
+    off = distance(result, expected) / distance(folder_of(release) / begun, expected)
     print(f"{release} {name}: off by {off:.2g}")
     assert off <= (UNGUARDED | CUT_ANEW | ROUNDS_CUT_ANEW | (NOW_IN_TILES if in_tiles else {})).get((release, name), NEAR)
     if (release, name) in UNGUARDED:
-        assert distance(result, expected, "bias") <= NEAR * distance(HERE / release / begun, expected, "bias")
+        assert distance(result, expected, "bias") <= NEAR * distance(folder_of(release) / begun, expected, "bias")

@@ -13,7 +13,7 @@ from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
 from tests.federated_runs.consortium.study import command, ended, summary_in
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
-from tests.releases.conftest import HERE, having
+from tests.releases.archives import folder_of, having
 from tests.releases.record_federated import JOIN, LISTEN, SITES
 from tests.waiting import wait_until
 
@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 @pytest.mark.parametrize("release", having("federated"))
 @pytest.mark.parametrize("has_its_hub", [True, False])
 def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, has_its_hub, server, tmp_path, request):
-    folder = shutil.copytree(HERE / release / "federated", tmp_path / "run")
+    folder = shutil.copytree(folder_of(release) / "federated", tmp_path / "run")
     if not has_its_hub:
         shutil.rmtree(folder / "hub")
     hub = OwnHub("127.0.0.1", folder / "hub")
@@ -38,7 +38,7 @@ def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, h
     wait_until(lambda: "Invite" in owner.errors_so_far() or owner.poll() is not None)
     if has_its_hub:
         assert "has revoked site gone" in ended(start("east", "join", lines["gone"], *JOIN), 2)
-    elif (HERE / release / "federated/owner/.disttrain/members").exists():
+    elif (folder_of(release) / "federated/owner/.disttrain/members").exists():
         (ending,) = re.findall(r"ends it with (@\S+)", owner.errors_so_far())
         lines = {name: line.partition("@")[0] + ending for name, line in lines.items()}
     else:  # the release has kept the members only on the hub
@@ -49,7 +49,7 @@ def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, h
     assert int(re.search(r"continuing after round (\d+)", said)[1]) >= 6
     assert len({summary_in(folder / place)["weights_sha256"] for place in ("owner", *SITES)}) == 1
     result, expected = load_file(folder / "owner/runs/study/model.safetensors"), load_file(folder / "expected.safetensors")
-    if has_its_hub and json.loads((HERE / release / "versions.json").read_text())["formats"]["protocol"] == PROTOCOL:
+    if has_its_hub and json.loads((folder_of(release) / "versions.json").read_text())["formats"]["protocol"] == PROTOCOL:
         # The stored log goes on, so a site that is back first may take another's place in a cohort.
         ended(start("owner", "federated", "study.yaml", "--repeat", "runs/study", "run.directory=repeated"))
         expected = load_file(folder / "owner/repeated/model.safetensors")
@@ -58,7 +58,7 @@ def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, h
 
 @pytest.mark.parametrize("release", having("federated"))
 def test_owner_and_sites_open_its_objects_with_their_keys(release, tmp_path, monkeypatch):
-    folder = shutil.copytree(HERE / release / "federated", tmp_path / "run")
+    folder = shutil.copytree(folder_of(release) / "federated", tmp_path / "run")
     monkeypatch.chdir(folder / "east")
     with OwnHub("127.0.0.1", folder / "hub") as hub:
         stored = json.loads((folder / "lines.json").read_text().replace(LISTEN, f"127.0.0.1:{hub.port}"))

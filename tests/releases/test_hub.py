@@ -21,7 +21,7 @@ from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
 from tests.history import ROOT, HistoryError, extract, git
-from tests.releases.conftest import HERE, having
+from tests.releases.archives import folder_of, having
 from tests.releases.record_hub import SITE, digests
 from tests.releases.results import assert_ends_as_stored
 
@@ -32,18 +32,18 @@ SECONDS = 200
 
 
 def recorded(release):
-    return json.loads((HERE / release / "hub/hub.json").read_text())
+    return json.loads((folder_of(release) / "hub/hub.json").read_text())
 
 
 @pytest.fixture
 def hub(release, tmp_path):
     """Today's hub, in a copy of the release's folder."""
-    with OwnHub("127.0.0.1", shutil.copytree(HERE / release / "hub/folder", tmp_path / "hub")) as hub:
+    with OwnHub("127.0.0.1", shutil.copytree(folder_of(release) / "hub/folder", tmp_path / "hub")) as hub:
         yield hub
 
 
 def port_of(release):
-    return int((HERE / release / "hub/folder/port").read_text())
+    return int((folder_of(release) / "hub/folder/port").read_text())
 
 
 def at(hub, release, text):
@@ -83,7 +83,7 @@ def ask(hub, request):
 
 
 def test_every_request_gets_the_answer_that_it_got(release, hub):
-    requests = [json.loads(line) for line in (HERE / release / "hub/requests.jsonl").read_text().splitlines()]
+    requests = [json.loads(line) for line in (folder_of(release) / "hub/requests.jsonl").read_text().splitlines()]
     assert {each["method"] for each in requests} == {"POST", "PUT", "GET", "DELETE"}
     assert {each["answer"][0] for each in requests} == {200, 201, 204, 401, 404, 412}
     assert [ask(hub, each) for each in requests] == [each["answer"] for each in requests]
@@ -156,7 +156,7 @@ def test_its_worker_and_todays_refuse_to_share_a_run_and_name_the_cure(release, 
     assert version_in(old_code, tmp_path) != __version__, "raise disttrain.__version__ when a release is recorded"
     line = new_line(hub.address)
     first, second = (old_code, ROOT) if later == "today's" else (ROOT, old_code)
-    versions = HERE / release / "versions.json"
+    versions = folder_of(release) / "versions.json"
     if versions.exists() and json.loads(versions.read_text())["formats"]["protocol"] == PROTOCOL:  # only the sites can tell
         roles = ((first, "first"), (second, "later"))
         with pytest.raises(AssertionError, match="Install the same version on every host"):

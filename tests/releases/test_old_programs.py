@@ -24,7 +24,7 @@ from disttrain.optim import COSMOS, AdamWConfig, Muon, build_param_groups
 from disttrain.strategies import Strategy
 from disttrain.strategies.roles import ForwardOnly, rounds_of
 from disttrain.worlds import StackedWorld
-from tests.releases.conftest import HERE
+from tests.releases.archives import HERE, folder_of
 from tests.releases.processes import succeed
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -45,7 +45,7 @@ def test_a_retired_name_is_translated_and_a_key_at_its_default_is_dropped_with_o
     assert "old.yaml:2: optimizer.decay is deprecated: remove it" in loaded.notices[0]
 
 
-@pytest.mark.parametrize("file", sorted(HERE.glob("93ea49e/configs/*.yaml")), ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", sorted(folder_of("93ea49e").glob("configs/*.yaml")), ids=lambda file: file.stem)
 def test_a_config_with_retired_settings_is_stored_and_sent_to_other_processes_whole(tmp_path, file):
     config = load_config(file).config
     assert load(tmp_path, dump(config)).config == config

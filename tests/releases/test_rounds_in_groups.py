@@ -10,7 +10,7 @@ from disttrain.legacy.whole_rounds import in_parts
 from disttrain.strategies import CO2Config
 from disttrain.training.checkpoint.store import CheckpointStore
 from disttrain.worlds import StackedWorld
-from tests.releases.conftest import HERE
+from tests.releases.archives import folder_of
 
 
 def begun(config, layout, num_workers):
@@ -48,11 +48,11 @@ def packed(vector, layout):
 
 @pytest.mark.parametrize(("name", "kinds"), [("co2", ("sent", "landed", "error.0")), ("gossip", ("landed",))])
 def test_the_parts_join_to_the_stored_states(name, kinds):
-    config = load_config(HERE / f"3c59eab/configs/whole_hosts_{name}.yaml").config
+    config = load_config(folder_of("3c59eab") / f"configs/whole_hosts_{name}.yaml").config
     model = config.model.build_for(config.build_corpus().task, torch.device("cpu"))
     layout = lay_out(list(model.named_parameters()), 16)
     strategy = begun(config.strategy.model_copy(update={"group_size": 2}), layout, 2)
-    store = CheckpointStore(HERE / f"3c59eab/stopped/whole_hosts_{name}/checkpoints", 0, lambda: [0], token="")
+    store = CheckpointStore(folder_of("3c59eab") / f"stopped/whole_hosts_{name}/checkpoints", 0, lambda: [0], token="")
     snapshot = store.load(store.steps()[0])
     stored = snapshot.shared["strategy"] | snapshot.own["strategy"]
     states, parts = in_parts(strategy, stored), strategy.parts[0] if name == "co2" else strategy.parts

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from disttrain.config import load_config
 from disttrain.training.checkpoint.shards import CheckpointParts
 from tests.history import ROOT, HistoryError, extract
-from tests.releases.conftest import HERE
+from tests.releases.archives import folder_of
 from tests.releases.processes import succeed
 from tests.releases.results import CUT_ANEW
 
@@ -55,14 +55,14 @@ def test_a_checkpoint_resumes_with_equal_states_and_ends_at_its_loss(server, cop
     ]
     succeed(server, folder, [*command, "recording.report=false"], 4, write_the_restored_pieces, 2)
     for host in range(2):
-        files = sorted((HERE / RELEASE / f"stopped/{name}/checkpoints").glob(f"*/part{host:05d}-*.pt"))
+        files = sorted((folder_of(RELEASE) / f"stopped/{name}/checkpoints").glob(f"*/part{host:05d}-*.pt"))
         stored = reassembled([torch.load(file, weights_only=True)["strategy"] for file in files])
         restored = reassembled([torch.load(folder / f"pieces_{2 * host + place}.pt", weights_only=True) for place in range(2)])
         assert len(files) == 2
         assert any(each.any() for each in stored.values())
         torch.testing.assert_close(restored, stored, rtol=0, atol=0)
     config = load_config(folder / f"configs/{name}.yaml").config
-    weights = (HERE / RELEASE / f"stopped/{name}/model.safetensors", HERE / RELEASE / f"expected/{name}.safetensors")
+    weights = (folder_of(RELEASE) / f"stopped/{name}/model.safetensors", folder_of(RELEASE) / f"expected/{name}.safetensors")
     begun, expected = (validation_loss(config, each) for each in weights)
     assert abs(validation_loss(config, folder / f"stopped/{name}/model.safetensors") - expected) < 0.1 * (begun - expected)
 

@@ -18,14 +18,14 @@ from disttrain.core.import_path import preload
 from disttrain.launch.exit_codes import exit_code_of
 from disttrain.legacy import format_1
 from disttrain.strategies.compressed import Compressed
-from tests.releases.conftest import HERE, RELEASES, having
+from tests.releases.archives import RELEASES, folder_of, having
 from tests.releases.processes import python, succeed
 from tests.releases.record import elastic
 from tests.releases.results import NOW_IN_TILES, assert_ends_as_stored, distance
 
 pytestmark = pytest.mark.multiprocess
 
-STORED = {release: json.loads((HERE / release / "runs.json").read_text()) for release in RELEASES}
+STORED = {release: json.loads((folder_of(release) / "runs.json").read_text()) for release in RELEASES}
 RUNS = [(release, name) for release in RELEASES for name in STORED[release]["runs"]]
 
 
@@ -50,7 +50,7 @@ def test_a_stopped_run_resumes_and_its_checkpoint_is_not_changed(server, copy_of
     folder = copy_of(release, f"stopped/{name}")
     assert_resumes(server, folder, release, name)
     assert (
-        contents(HERE / release / f"stopped/{name}/checkpoints").items()
+        contents(folder_of(release) / f"stopped/{name}/checkpoints").items()
         < contents(folder / f"stopped/{name}/checkpoints").items()
     )
 
@@ -117,7 +117,7 @@ def die_in_the_migration():
 def test_a_kill_in_a_migration_loses_nothing_and_an_old_default_outlasts_a_second_stop(server, copy_of):
     folder, run = copy_of("93ea49e", "stopped/co2"), STORED["93ea49e"]["runs"]["co2"]
     assert resume(server, folder, run, "co2", before=die_in_the_migration)[0] == -signal.SIGKILL
-    assert contents(HERE / "93ea49e/stopped/co2").items() <= contents(folder / "stopped/co2").items()
+    assert contents(folder_of("93ea49e") / "stopped/co2").items() <= contents(folder / "stopped/co2").items()
     code, output = resume(server, folder, run, "co2", "training.stop_after=17")
     assert code == 0, output
     assert "strategy.warmup_rounds stays 0" in output
@@ -158,8 +158,8 @@ def test_the_checkpoint_of_lightning_resumes(server, copy_of, release):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_stored_config_loads_with_the_values_that_it_has(release, monkeypatch):
-    monkeypatch.chdir(HERE / release)
-    for file in (HERE / release).glob("stopped/*/config.yaml"):
+    monkeypatch.chdir(folder_of(release))
+    for file in folder_of(release).glob("stopped/*/config.yaml"):
         config = load_config(file).config
         assert config.training.stop_after == STORED[release]["step"]
         assert config.run.directory == f"stopped/{file.parent.name}"
@@ -183,6 +183,6 @@ def test_tokens_open_and_an_unfinished_preparation_goes_on(server, copy_of, rele
     prepare = ["-m", "disttrain.cli", "data", "prepare", "text", "rows.jsonl", "--output"]
     assert "finished already" in succeed(server, folder, [*prepare, "tokens/finished"])
     assert "continuing after" in succeed(server, folder, [*prepare, "tokens/unfinished"])
-    assert contents(folder / "tokens/finished") == contents(HERE / release / "tokens/finished")
+    assert contents(folder / "tokens/finished") == contents(folder_of(release) / "tokens/finished")
     for name in ("tokens.bin", "ends.bin"):
         assert (folder / "tokens/unfinished" / name).read_bytes() == (folder / "tokens/finished" / name).read_bytes()

@@ -1,7 +1,7 @@
 """No name, argument, option or key of a release has gone, and no default has changed.
 
 When a test here fails, add a line to a table in disttrain/legacy/, whose __init__.py says which. What is meant to differ from a
-release stands in its differences.txt, with the reason.
+release stands in its file of differences/, with the reason.
 """
 
 import json
@@ -17,18 +17,18 @@ from disttrain.core.component import classes_at
 from disttrain.legacy.flags import FLAGS
 from disttrain.legacy.settings import translate_section
 from tests.releases import surface
-from tests.releases.conftest import HERE, RELEASES
+from tests.releases.archives import HERE, RELEASES, folder_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES)
 
 
 def recorded(release, part):
-    return json.loads((HERE / release / "surface.json").read_text(encoding="utf-8")).get(part)
+    return json.loads((folder_of(release) / "surface.json").read_text(encoding="utf-8")).get(part)
 
 
 def assert_known(release, faults):
-    file = HERE / release / "differences.txt"
+    file = HERE / "differences" / f"{release}.txt"
     known = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     new = [fault for fault in dict.fromkeys(faults) if fault not in known]
     assert not new, "\n" + "\n".join(new)

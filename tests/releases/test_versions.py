@@ -16,7 +16,7 @@ from disttrain.tasks.data.prepared import read_manifest
 from disttrain.training.checkpoint.resume import newest_agreed, refuse_other_run
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.worlds import StackedWorld
-from tests.releases.conftest import HERE
+from tests.releases.archives import folder_of, having
 from tests.releases.version_numbers import FORMATS, numbers
 
 LATER = {"format": 99, "release": "7.1.0"}
@@ -25,7 +25,7 @@ REFUSED = rf"written by disttrain 7\.1\.0, and this is {disttrain.__version__}: 
 
 def test_a_changed_format_or_protocol_has_a_higher_version_number_than_the_last_release():
     """Otherwise `pip install -U` upgrades nothing, and the message about a later release names this one."""
-    recorded = [json.loads(file.read_text()) for file in HERE.glob("*/versions.json")]
+    recorded = [json.loads((folder_of(release) / "versions.json").read_text()) for release in having("versions.json")]
     last, now = max(recorded, key=lambda each: Version(each["release"])), numbers()
     assert Version(now["release"]) >= Version(last["release"])
     if now["release"] == last["release"]:
@@ -94,7 +94,7 @@ def test_a_stored_config_has_its_version_and_that_of_a_later_release_is_refused(
 
 
 def test_tokens_of_a_later_release_are_refused(tmp_path):
-    stored = json.loads((HERE / "6120b63/tokens/finished/manifest.json").read_text())
+    stored = json.loads((folder_of("6120b63") / "tokens/finished/manifest.json").read_text())
     (tmp_path / "manifest.json").write_text(json.dumps(stored | LATER))
     with pytest.raises(UserError, match=REFUSED):
         read_manifest(tmp_path)
@@ -112,7 +112,7 @@ def test_a_key_that_is_new_since_the_checkpoint_counts_as_its_default():
 
 def resumed_with(monkeypatch, tmp_path, stored_data, written_data):
     """Loads a user's config for a stopped run of version 0.1, whose checkpoint has this data."""
-    stored = load_config(HERE / "6120b63/stopped/text/config.yaml").config.model_dump(mode="json") | {"data": stored_data}
+    stored = load_config(folder_of("6120b63") / "stopped/text/config.yaml").config.model_dump(mode="json") | {"data": stored_data}
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("disttrain.training.checkpoint.store.CHECKPOINT", versions.Format("checkpoint", 5))
         store = CheckpointStore(tmp_path / "checkpoints", 0, lambda: [0], token="t")

@@ -19,7 +19,7 @@ from disttrain.hub.store.join_lines import HubAddress
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
 from disttrain.hub.store.secret import Secret
 from tests.hub.store.scenes import scene as scene, scene_with as scene_with
-from tests.releases.conftest import HERE, having
+from tests.releases.archives import folder_of, having
 
 DAY = 86400
 
@@ -117,7 +117,7 @@ def test_an_upload_under_way_does_not_bring_a_removed_run_back(tmp_path, monkeyp
 
 @pytest.mark.parametrize("release", having("hub"))
 def test_the_runs_in_a_releases_folder_are_listed_and_removed(release, tmp_path):
-    folder = shutil.copytree(HERE / release / "hub/folder", tmp_path / "hub")
+    folder = shutil.copytree(folder_of(release) / "hub/folder", tmp_path / "hub")
     names = [path.name for path in (folder / "runs").iterdir()]
     with OwnHub("127.0.0.1:0", folder) as hub:
         assert names

@@ -1,6 +1,0 @@
-model: {"name": "mlp", "hidden": [4, 4]}
-data: {"name": "digits"}
-objective: {"name": "classification"}
-partition: {"name": "iid"}
-federated: {"clients": 6, "cohort": 3, "rounds": 24, "local_steps": 2, "batch_size": 4, "algorithm": {"name": "scafcom", "compressor": {"name": "top_k", "ratio": 0.2}}}
-recording: {"report": false}
