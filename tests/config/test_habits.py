@@ -89,7 +89,9 @@ def test_an_option_that_stands_for_a_setting_is_told_how_to_write_it(capsys, opt
     assert "Unknown option" in command(capsys, "doctor", option)[1]
 
 
-def test_the_help_has_groups_and_begins_with_init_and_train(capsys):
+def test_the_help_has_groups_and_begins_with_profile_attach_and_quantized(capsys):
     said = command(capsys, "--help")[1]
-    assert re.findall(r"^│ (\w+)", said, re.MULTILINE)[:2] == ["init", "train"]
+    assert re.findall(r"^│ (\w+)", said, re.MULTILINE)[:4] == ["profile", "attach", "init", "train"]
+    assert re.findall(r"disttrain (\w+)", said)[1:3] == ["profile", "attach"]  # after the line of usage
+    assert "disttrain attach strategy.name=quantized" in said
     assert "─ Commands ─" not in said, "a command has no group"

@@ -19,7 +19,13 @@ from disttrain.cli.commands.workers import attach, emulate, join, profile, train
 
 HELP = """Train PyTorch models data-parallel over any network.
 
-Begin with `disttrain init`, which writes a config, and `disttrain train CONFIG`."""
+Begin with `profile` and `attach`, before the command with which you train today. The first measures what the network costs you.
+The second trains with the strategy `quantized`, which sends gradients in 4 bits and keeps your recipe:
+
+    disttrain profile torchrun ... train.py
+    disttrain attach strategy.name=quantized torchrun ... train.py
+
+Without a program of your own, `disttrain init` writes a config, and `disttrain train CONFIG` trains it."""
 
 data = App("data", help="Make files of tokens.")
 data.command(prepare)
@@ -27,8 +33,9 @@ config = App("config", help="Look at a config.")
 config.command(show)
 
 GROUPS: dict[str, list[Callable[..., Any]]] = {
-    "Train": [init, train, attach, federated, doctor],
-    "Choose a strategy, before a real run": [profile, compare, plan, simulate, emulate],
+    "Speed up your own program": [profile, attach],
+    "Train": [init, train, federated, doctor],
+    "Choose a strategy, before a real run": [compare, plan, simulate, emulate],
     "Prepare data and configs": [data, config],
     "Use a result": [report, evaluate, export, merge],
     "Train across the Internet": [new_run, join, invite, revoke, coordinate, status, stop, continue_run],

@@ -88,8 +88,8 @@ def compare(
         latency: The time that a message takes from one worker to another, such as 20ms. Default: none.
         step_time: How long a real worker takes for a step, such as 150ms. Default: it is measured here.
         row: A strategy, an optimizer or both, with any settings, such as 'gossip cosmos period=8'. Give it once for each row.
-            alone and ddp are always rows. Default: cosmos, ef21, econtrol, co2, gossip, fedamd, auto, average_once, and the
-            config's own strategy.
+            alone and ddp are always rows. Default: quantized, ef21, econtrol, co2, gossip, cosmos, fedamd, auto, average_once,
+            and the config's own strategy.
         steps: The steps of each training. Default: the config's, but at most 256.
         keep_rate: Keep the config's learning rate. Default: each row also tries half and twice that, and continues in the
             better direction.

@@ -23,7 +23,7 @@ ALONE, DDP, OWN = "alone", "ddp", "own"
 PRESETS: Mapping[str, StrategyConfig] = {**LAYERS, "average_once": DPSGDConfig(communication=WindowConfig(stop=1))}
 """The rows that are a strategy with settings. The last one is gossip whose window closes before the first step, so that only its
 merge at the end is left."""
-USUAL_ROWS = ("cosmos", *LAYERS, "fedamd", "auto", "average_once", OWN)
+USUAL_ROWS = (*LAYERS, "cosmos", "fedamd", "auto", "average_once", OWN)
 MOST_ROWS = 100
 LOCAL_STEPS = 8
 """The steps in a round of a federated row."""

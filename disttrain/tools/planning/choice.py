@@ -57,6 +57,7 @@ from disttrain.worlds.process_groups import COMMUNICATOR_BYTES
 ALONE = "one machine alone"
 BUILT_IN = {Steps.PROPORTIONAL: "sgd", Steps.NORMALISED: "adamw", Steps.ISOTROPIC: "muon"}
 LAYERS: Mapping[str, StrategyConfig] = {
+    "quantized": QuantizedConfig(),
     "ef21": EF21Config(),
     "econtrol": EControlConfig(),
     "co2": CO2Config(),
@@ -448,8 +449,11 @@ def _forecast_of_rounds(situation: ForecastInputs) -> Forecast:
 
 
 def forecasts_of_layers(situation: ForecastInputs) -> list[Forecast]:
-    """Returns the forecasts of error feedback, CO2 and gossip at their defaults. The situation must have several workers."""
-    return [forecast(config, situation) for config in LAYERS.values()]
+    """Returns the forecasts of error feedback, CO2 and gossip at their defaults. The situation must have several workers.
+
+    ``quantized`` is left out, because :func:`forecasts` has it among the ways to average gradients.
+    """
+    return [forecast(config, situation) for config in LAYERS.values() if config not in CONFIGS.values()]
 
 
 def forecast_of_auto(situation: ForecastInputs) -> Forecast:

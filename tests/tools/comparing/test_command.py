@@ -26,7 +26,8 @@ def simulated(config, workers, folder):
 def test_every_usual_row_has_the_loss_and_the_bytes_of_a_simulation_with_its_config(compared):
     result = compared("--workers", "4", "--keep-rate", *GIVEN)
     assert result.code == 0
-    assert list(result.rows) == ["alone", "ddp", "cosmos", "ef21", "econtrol", "co2", "gossip", "fedamd", "auto", "average_once"]
+    usual = ["alone", "ddp", "quantized", "ef21", "econtrol", "co2", "gossip", "cosmos", "fedamd", "auto", "average_once"]
+    assert list(result.rows) == usual
     assert result.rows["fedamd"]["status"] == "finished"
     for name, row in result.rows.items():
         if name != "fedamd":

@@ -69,10 +69,11 @@ def test_a_brief_training_lacks_what_a_simulation_refuses_and_the_real_one_keeps
 
 
 def test_the_usual_rows_have_every_layer_and_none_twice():
-    layers = ["alone", "ddp", "cosmos", "ef21", "econtrol", "co2", "gossip", "fedamd", "auto", "average_once"]
+    layers = ["alone", "ddp", "quantized", "ef21", "econtrol", "co2", "gossip", "cosmos", "fedamd", "auto", "average_once"]
     assert [row.name for row in rows_for([], OWN)] == [*layers, "own"]
     plain = amended(OWN, ["strategy={name: co2}", "optimizer.name=cosmos"])
     assert [row.name for row in rows_for([], plain)] == [name for name in layers if name != "cosmos"]
+    assert [row.name for row in rows_for([], amended(OWN, ["strategy={name: quantized}"]))] == layers
     assert [row.name for row in rows_for(["co2", "ddp", " co2 "], OWN)] == ["alone", "ddp", "co2"]
 
 

@@ -37,6 +37,8 @@ def test_a_plan_has_the_bytes_and_the_waiting_of_every_layer(capsys, tmp_path):
     ratios = {name: each / sent["ddp"] for name, each in sent.items()}
     assert ratios == pytest.approx({"ddp": 1, "ef21": 3.8 / 32, "econtrol": 2.8 / 32, "co2": 2.6 / 32, "gossip": 1 / 8}, rel=0.05)
     assert 0 == waiting["co2"] < waiting["gossip"] < waiting["ddp"]
+    layers = re.findall(r"^(quantized|ef21|econtrol|co2|gossip) +[\d.]+ ms", output, re.MULTILINE)
+    assert layers == ["quantized", "ef21", "econtrol", "co2", "gossip"]
 
 
 def test_a_plan_tells_what_a_day_takes_of_a_bucket(capsys, tmp_path):
