@@ -14,6 +14,7 @@ ELSEWHERE = {
     ("README.md", "disttrain profile"): "manual/test_readme.py::test_profile_and_attach_go_before_torchrun",
     ("README.md", "emulate train.py"): "manual/test_readme.py::test_before_and_after_are_as_in_the_table",
     ("trainers.md", "disttrain.attach("): TRAINERS,
+    ("algorithms.md", "def quantize("): "compression/test_formula.py::test_a_tile_decodes_to_the_numbers_of_the_formula",
     ("extend.md", "block_max"): EXTENSIONS,
     ("extend.md", "SignMomentum"): EXTENSIONS,
     ("extend.md", "sign_momentum"): EXTENSIONS,
