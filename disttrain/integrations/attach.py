@@ -71,7 +71,7 @@ def attach(
     ::
 
         model, optimizer = DDP(model), torch.optim.AdamW(model.parameters())
-        exchange = disttrain.attach(model, optimizer, "auto")
+        exchange = disttrain.attach(model, optimizer, "quantized")
         ...  # the loop, unchanged
         exchange.finish()  # every worker's model is the result
 
@@ -82,7 +82,7 @@ def attach(
             the strategy exchanges no gradients, or if there is one process. It may also be a Trainer of transformers, TRL or
             Lightning that has not begun to train; a Trainer finishes by itself. Any of these may shard its model by FSDP2
             (``fully_shard``). The processes of a mesh, or of one replica of a hybrid mesh, are then one worker. Without ``join``,
-            a sharded Trainer takes a strategy that averages gradients. Under any but ``ddp``, it shards inside each host.
+            a sharded Trainer takes a strategy that averages gradients. With ``delay=1``, it shards inside each host.
         optimizer: the optimizer that the loop steps, or a list of several that it steps once each in every step. For a Trainer of
             transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.

@@ -33,7 +33,7 @@ def without_broadcast(accelerator: Any) -> AbstractContextManager[None]:
 
         with without_broadcast(accelerator):
             model, optimizer = accelerator.prepare(model, optimizer)
-        exchange = disttrain.attach(model, optimizer, "auto")
+        exchange = disttrain.attach(model, optimizer, "quantized")
 
     Args:
         accelerator: the script's ``accelerate.Accelerator``.

@@ -83,7 +83,7 @@ class Handle:
 
     ::
 
-        exchange = disttrain.attach(trainer, strategy="auto")
+        exchange = disttrain.attach(trainer, strategy="quantized")
         trainer.train()
         print(exchange.traffic.wire_bytes, exchange.summary()["exposed_seconds"])
 

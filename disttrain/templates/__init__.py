@@ -32,7 +32,7 @@ TEMPLATES = {
     "preference": StarterTemplate("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
     "trainer": StarterTemplate("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
     "federated": StarterTemplate("study.yaml", "disttrain federated study.yaml", SITE_FILES),
-    "configs": StarterTemplate("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=auto"),
+    "configs": StarterTemplate("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=quantized"),
     "launchers": StarterTemplate("launchers", "edit the file for your cluster; its first lines say how to start it"),
 }
 DATA: dict[str, Callable[[], bytes]] = {"conversations.jsonl.gz": conversations, "pairs.jsonl.gz": pairs}

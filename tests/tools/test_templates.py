@@ -64,11 +64,11 @@ def test_the_trainers_arguments_have_no_deprecated_name(server):
     assert "checkpointing" not in output
 
 
-def test_templates_for_real_work_take_auto():
+def test_templates_for_real_work_take_quantized():
     for name in ("finetune", "preference", "trainer"):
         command(f"init {name}")
-    assert {load_config(f"{name}.yaml").config.strategy.name for name in ("finetune", "preference")} == {"auto"}
-    assert 'attach(trainer, strategy="auto")' in Path("trainer.py").read_text()
+    assert {load_config(f"{name}.yaml").config.strategy.name for name in ("finetune", "preference")} == {"quantized"}
+    assert 'attach(trainer, strategy="quantized")' in Path("trainer.py").read_text()
 
 
 def test_nothing_is_overwritten(capsys):

@@ -6,7 +6,7 @@ model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {ran
 # Each line: {"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}
 data: {name: answers, paths: [conversations.jsonl.gz], sequence_length: 512}
 optimizer: {name: adamw, lr: 2e-4}
-strategy: {name: auto}  # measures your link, and fits the exchanges to it; on Ethernet, take quantized
+strategy: {name: quantized}  # gradients in 4 bits; across the Internet, take auto
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.2}
 # Sized for the example: a few minutes on two CPU cores. The batch is that of all workers together. For your own
 # data, replace the steps by epochs: 1.

@@ -1,4 +1,4 @@
-"""Fine-tunes a pretrained model with TRL and LoRA over a thin link:  torchrun --nproc-per-node 2 trainer.py
+"""Fine-tunes a pretrained model with TRL and LoRA over a slow network:  torchrun --nproc-per-node 2 trainer.py
 
 The calls of disttrain.prepare_gloo and disttrain.attach are all that differs from a plain TRL script.
 """
@@ -37,6 +37,6 @@ trainer = SFTTrainer(
     train_dataset=load_dataset("json", data_files="conversations.jsonl.gz", split="train"),
     peft_config=LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"),
 )
-disttrain.attach(trainer, strategy="auto")  # on Ethernet, take "quantized"
+disttrain.attach(trainer, strategy="quantized")  # gradients in 4 bits; across the Internet, take "auto"
 trainer.train()
 trainer.save_model()
