@@ -61,6 +61,7 @@ docs: .venv/ready-dev
 reference: .venv/ready
 	$(BIN)/python docs/write_reference.py
 	$(BIN)/python docs/write_commands.py
+	$(BIN)/python docs/write_api.py
 	$(BIN)/python docs/write_compatibility.py
 	$(BIN)/python docs/write_setting_names.py
 

@@ -17,23 +17,6 @@ markdown_extensions:
   - pymdownx.superfences
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            extensions: [docs/site_hooks.py]
-            docstring_options: {warnings: false}
-            docstring_section_style: list
-            heading_level: 3
-            members: []
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_if_no_docstring: true
-            show_root_heading: true
-            show_source: false
 nav:
   - Start:
       - Overview: README.md

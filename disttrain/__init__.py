@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from disttrain.worlds.process.rendezvous import prepare_gloo as prepare_gloo
 
 __version__ = "0.5.0"
+"""The version of disttrain, as ``disttrain --version`` prints it."""
 
 __all__ = [
     "CommHookState",

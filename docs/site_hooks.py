@@ -1,15 +1,12 @@
-"""Fits MkDocs to this repository, whose pages also read well as plain files. mkdocs.yml names this file twice.
+"""Fits MkDocs to this repository, whose pages also read well as plain files.
 
-As a hook, it roots the site at the repository, so that a link to README.md or to an example is the same in both places. As an
-extension of griffe, which reads the docstrings, it turns their few marks of reStructuredText into Markdown.
+This hook roots the site at the repository, so that a link to README.md or to an example is the same in both places.
 """
 
 import os
 import re
 from pathlib import Path
-from typing import Any
 
-import griffe
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 
@@ -32,11 +29,3 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     paths = (path.relative_to(ROOT).as_posix() for path in linked_files())
     own = [File(path, str(ROOT), config.site_dir, config.use_directory_urls, inclusion=InclusionLevel.INCLUDED) for path in paths]
     return Files([*of_the_theme, *own])
-
-
-class MarkdownDocstrings(griffe.Extension):
-    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
-        if obj.docstring is not None:
-            text = re.sub(r":(?:class|func|meth|attr|data|mod):`~?", "`", obj.docstring.value)
-            text = re.sub(r"(?m)^::\n", "", text)
-            obj.docstring.value = re.sub(r"(?m)::$", ":", text)

@@ -41,6 +41,7 @@ class Strategy:
         config: the :class:`StrategyConfig` that has built this strategy, if any.
 
     Attributes:
+        config: the ``StrategyConfig`` that has built this strategy, with its settings.
         x: the live parameters ``[L, d]``. The strategy changes them in place.
         world: the workers, and the collectives between them.
     """

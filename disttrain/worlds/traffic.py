@@ -34,11 +34,11 @@ class Traffic:
     """
 
     payload_bytes: int = 0
-    """Bytes handed to World primitives."""
+    """The bytes that this worker has handed over to be sent."""
     wire_bytes: int = 0
     """Bytes sent by this worker's interface, by the collective's formula."""
     exposed_seconds: float = 0.0
-    """Time spent waiting for the network while computing nothing. On a GPU, see :meth:`count_stalls`."""
+    """Time spent waiting for the network while computing nothing. On a GPU, the time for which its stream has stalled."""
     collectives: int = 0
     trace: Trace | None = field(default=None, compare=False, repr=False)
     _stalls: list[tuple[torch.cuda.Event, torch.cuda.Event]] = field(default_factory=list, compare=False, repr=False)

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import disttrain
+from docs import write_api
 from tests.releases import surface
 from tests.releases.processes import succeed
 from tests.releases.stable import PAGE, stable_names
@@ -26,7 +27,34 @@ def example(title, language="python"):
 def test_every_item_of_the_page_is_read():
     assert {"disttrain:Run.prepare", "disttrain:Handle.traffic.wire_bytes", "disttrain.launch.mpi:main"} <= {*STABLE}
     assert (STABLE["disttrain:Run"], STABLE["disttrain:Privacy"]) == (False, True)
-    assert len([name for name in STABLE if "." not in name.partition(":")[2]]) == PAGE.read_text(encoding="utf-8").count(":::")
+    template = write_api.TEMPLATE.read_text(encoding="utf-8")
+    assert len([name for name in STABLE if "." not in name.partition(":")[2]]) == template.count(":::")
+
+
+def test_the_page_is_current():
+    page = write_api.api()
+    assert "def prepare_gloo(group: ProcessGroup | None = None) -> None" in page
+    assert not re.search(r"::|:(class|func|meth|attr|data):|^(Args|Attributes|Returns|Raises):", page, re.MULTILINE)
+    assert PAGE.read_text(encoding="utf-8") == page, "write it again: make reference"
+
+
+def test_the_signatures_on_the_page_have_the_parameters_that_calls_take():
+    shown = re.findall(r"`([\w.]+)`\n\n```python\n(?:@.*\n)*(?:def|class) (\w+\([^`]*)\n```", PAGE.read_text(encoding="utf-8"))
+    assert len(shown) > 80
+    for heading, signature in shown:
+        (name,) = [each for each in STABLE if heading in (each.replace(":", "."), each.partition(":")[2])]
+        arguments = ast.parse(f"def {signature}: ...").body[0].args
+        taken = inspect.signature(surface.resolve(name)).parameters
+        assert {each.arg for each in ast.walk(arguments) if isinstance(each, ast.arg)} == taken.keys() - {"self"}, name
+        defaults = [each for each in [*arguments.defaults, *arguments.kw_defaults] if each is not None]
+        assert len(defaults) == sum(each.default is not each.empty for each in taken.values()), name
+
+
+def test_a_stable_name_without_a_docstring_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(write_api, "TEMPLATE", tmp_path / "api.template")
+    write_api.TEMPLATE.write_text("::: disttrain.Handle\n    members: finish finnish\n")
+    with pytest.raises(ValueError, match=r"Handle\.finnish` is stable, so it must exist and have a docstring"):
+        write_api.api()
 
 
 def test_every_name_exists(look_up):

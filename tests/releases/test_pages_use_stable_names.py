@@ -69,7 +69,7 @@ def test_only_stable_names_are_used(pattern):
     assert files
     found = {file.name: unlisted(file.read_text(encoding="utf-8"), file.name in OF_OLD_NAMES) for file in files}
     faults = {file: names for file, names in found.items() if names}
-    assert not faults, "use a name of docs/api.md, or add this one there if users need it in every later release"
+    assert not faults, "use a name of docs/api.md, or add this one to docs/api.template if users need it in every later release"
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,8 @@ class Run(Session):
     explains a full example.
 
     Attributes:
-        rank, world_size: this worker's number, and the number of workers.
+        rank: this worker's number.
+        world_size: the number of workers.
         is_main: whether this process writes the results.
         device: the device of the model, to which the script must move its batches.
         config: the settings, as in ``run.config.training.steps``.
