@@ -18,8 +18,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from disttrain.core.component import ComponentConfig
-
 TEMPLATE = Path(__file__).with_name("api.template")
 PAGE = Path(__file__).with_name("api.md")
 ITEM = re.compile(r"(?m)^::: ([\w.]+)\.(\w+)\n((?: .+\n)*)")
@@ -144,9 +142,9 @@ def _signature(name: str, node: ast.stmt | None) -> str:
 
 
 def _constructor(cls: type) -> list[str]:
-    """Returns the parameters of ``__init__``, or else the fields of a config or a dataclass."""
+    """Returns the parameters of ``__init__``, or else the fields of a config, an optimizer or a dataclass."""
     constructor = next(_in_class(cls, "__init__"), None)
-    if constructor and not issubclass(cls, ComponentConfig):
+    if constructor and not hasattr(cls, "__signature__"):
         return _parameters(constructor.node)
     fields = inspect.signature(cls).parameters.values()
     by_position = [_field(field) for field in fields if field.kind is not field.KEYWORD_ONLY]

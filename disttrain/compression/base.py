@@ -61,8 +61,8 @@ def _missing(compressor: "Compressor", method: str) -> MissingMethod:
 class Compressor(ComponentConfig):
     """Turns vectors ``[..., d]`` into payloads whose length depends on ``d`` alone.
 
-    A compressor consists of its settings, so it is its own config: ``Int8(block=64)`` in Python, ``{name: int8, block: 64}`` in a
-    file. It keeps no state, so a lane's thread and the training loop's may both call it.
+    A compressor consists of its settings, so it is its own config, which a file gives as ``{name: int8, block: 64}``.
+    It keeps no state, so a lane's thread and the training loop's may both call it.
 
     A subclass has a ``name``, and defines ``encode``, ``decode``, ``payload_bytes`` and ``bound``. A payload's first byte is its
     header: 1 if the vector was finite, and otherwise 0. docs/extend.md has the whole contract.

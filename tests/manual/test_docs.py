@@ -10,16 +10,19 @@ from tests.manual.blocks import GENERATED
 ROOT = Path(__file__).parents[2]
 
 
+def without_code(page):
+    return re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
 def headings(page):
-    text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-    titles = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    titles = re.findall(r"^#+ (.*)$", without_code(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 def test_links_lead_somewhere():
     pages = [page for folder in ("docs", "simulations", "configs") for page in (ROOT / folder).rglob("*.md")]
     for page in [*ROOT.glob("*.md"), *pages]:
-        for link in re.findall(r"\]\((?!http)(\S+?)\)", page.read_text()):
+        for link in re.findall(r"\]\((?!http)(\S+?)\)", without_code(page)):
             path, _, heading = link.partition("#")
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name}: {link}"
