@@ -86,11 +86,14 @@ class FullShard:
 
     # --- gradients -----------------------------------------------------------------------------------------------------
 
-    def gradient_block(self, rows: Sequence[Row], like: Tensor) -> GradientBlock:
-        """Returns a block that has these shards. It replaces, with their error feedback, any blocks that have only some."""
+    def gradient_block(self, rows: Sequence[Row], like: Tensor, exactly: bool = False) -> GradientBlock:
+        """Returns a block that has these shards. It replaces, with their error feedback, any blocks that have only some.
+
+        With ``exactly``, it has no others. What is compressed together then does not depend on earlier steps.
+        """
         shards = rows[self.hosts.host]
         block = self._gradients.get(shards[0].name)
-        if block is not None and (block.shards == shards or block.has_all(shards)):
+        if block is not None and (block.shards == shards or (not exactly and block.has_all(shards))):
             return block
         replaced = {self._gradients[shard.name] for shard in shards if shard.name in self._gradients}
         self._gradients = {name: each for name, each in self._gradients.items() if each not in replaced}
@@ -145,7 +148,8 @@ class FullShard:
         """Sends the sums of blocks that the last pass has left out. Returns what the caller must add to their gradients."""
         late: dict[str, Tensor] = {}
         for block in self._holding:
-            late |= self.hosts.across.run(partial(block.send_held, self.present_scale()))
+            for name, received in self.hosts.across.run(partial(block.send_held, self.present_scale())).items():
+                late[name] = late[name] + received if name in late else received  # a block that was replaced still holds sums
         self._holding.clear()
         return late
 
@@ -265,20 +269,26 @@ class FullShard:
 
     def description(self, copy_bytes: int) -> str:
         """Says what travels between the hosts, and what a process needs for its part of the copy."""
-        hosts = self.hosts
-        gradients = (
-            f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._of_gradients.compressor)
-        )
-        if self.keeps_errors:
-            gradients += f" with error feedback ({self._of_gradients.feedback.name})"
         weights = "weights travel exactly in every gather, because no copy of them is kept"
         if self.keeps_a_copy:
-            how = "exactly" if self.of_weights is None else f"as differences {_in_bits(self.of_weights)}"
-            weights = (f"weights travel once in a step, {how}. Their copy takes {readable_bytes(copy_bytes)} in each process; "
+            weights = (f"{self.how_weights_travel}. Their copy takes {readable_bytes(copy_bytes)} in each process; "
                        "strategy.weight_bits=no_copy saves that memory")  # fmt: skip
+        return f"the model stays sharded over {self.how_gradients_travel}, and {weights}"
+
+    @property
+    def how_gradients_travel(self) -> str:
+        """Begins with the number of processes."""
+        hosts = self.hosts
+        how = f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._of_gradients.compressor)
+        if self.keeps_errors:
+            how += f" with error feedback ({self._of_gradients.feedback.name})"
         kind = "hosts" if self.world.hosts.are_several and self.world.hosts.workers_here == hosts.per_host else "groups"
-        return (f"the model stays sharded over {self.world.size} processes in {hosts.num_hosts} {kind}. Between those, gradients "
-                f"travel {gradients}, and {weights}")  # fmt: skip
+        return f"{self.world.size} processes in {hosts.num_hosts} {kind}. Between those, gradients travel {how}"
+
+    @property
+    def how_weights_travel(self) -> str:
+        how = "exactly" if self.of_weights is None else f"as differences {_in_bits(self.of_weights)}"
+        return f"weights travel once in a step, {how}"
 
     def tell_once(self, text: str) -> None:
         if text not in self._told and logs_for_host(self.world):
