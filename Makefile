@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-medium test-triton test-slow test-newest test-oldest same-results lint docs reference bench clean
+.PHONY: quickstart test test-medium test-triton test-deepspeed test-slow test-slow-deepspeed test-newest test-oldest same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -26,6 +26,17 @@ TRITON ?= 3.7.1
 test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 	TRITON_INTERPRET=1 PYTHONPATH=$(CURDIR)/.venv-triton/$(TRITON) $(BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py
 
+# The route for ZeRO, with real DeepSpeed on CPUs. It stays outside .venv too. `DEEPSPEED=0.19.9` tries another version.
+OLDEST_DEEPSPEED := 0.18.4
+NEWEST_DEEPSPEED := 0.20.4
+DEEPSPEED ?= $(NEWEST_DEEPSPEED)
+test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
+	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/zero/with_deepspeed/test_*.py
+
+test-slow-deepspeed:
+	$(MAKE) test-deepspeed DEEPSPEED=$(OLDEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
+	$(MAKE) test-deepspeed DEEPSPEED=$(NEWEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
+
 # Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
 test-newest:
 	test -x .venv-newest/bin/python || $(PYTHON) -m venv .venv-newest
@@ -40,7 +51,7 @@ test-oldest:
 
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
-test-slow: .venv/ready-dev
+test-slow: .venv/ready-dev $(if $(filter-out zero,$(AREA)),,test-slow-deepspeed)
 	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL) tests/$(AREA); \
 	status=$$?; $(BIN)/pytest -m timed tests/$(AREA) || test $$? = 5 && exit $$status
 
@@ -81,5 +92,9 @@ bench: .venv/ready
 	$(BIN)/pip install --quiet --no-deps --upgrade --target $(@D) triton==$*
 	touch $@
 
+.venv-deepspeed/%/ready: | .venv/ready
+	DS_BUILD_OPS=0 $(BIN)/pip install --quiet --no-deps --upgrade --target $(@D) deepspeed==$* einops hjson msgpack py-cpuinfo
+	touch $@
+
 clean:
-	rm -rf .venv .venv-newest .venv-oldest .venv-triton build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-newest .venv-oldest .venv-triton .venv-deepspeed build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

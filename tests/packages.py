@@ -6,7 +6,7 @@ ORDER_OF_ADD_ONS = [
     {"tools"},
     {"launch"},
     {"federated_runs"},
-    {"simulation", "trainers"},
+    {"simulation", "trainers", "zero"},
     {"training"},
     {"config"},
     {"federated"},

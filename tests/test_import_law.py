@@ -16,13 +16,14 @@ KNOW_TORCH_DISTRIBUTED = (
     "elastic_runs/sites/",
     "privacy/",
     "trainers/",
+    "zero/",
     "training/worker/inner_fsdp.py",
     "tools/programs/",
     "tools/link_speed.py",
     "launch/",
 )
 ASKED_FOR_BY_AN_ARGUMENT = {
-    "integrations/attach.py": {"elastic_runs", "privacy"},  # join=, privacy=
+    "integrations/attach.py": {"elastic_runs", "privacy", "zero"},  # join=, privacy=, a DeepSpeed engine
     "integrations/choice.py": {"config"},  # a YAML file as the strategy
 }
 """The only imports that point up. Each stands inside the branch for its argument; `test_core_alone.py` runs the others."""
@@ -127,7 +128,7 @@ def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
     """A script may have called ``torch.set_default_device("cuda")``."""
     factories = {"tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint", "randperm", "eye", "linspace"}
     of_elastic_runs = ("elastic_runs", "hub/averaging")
-    of_add_ons = ("training", "trainers", "privacy", "tools/programs", "federated_runs/federating", *of_elastic_runs)
+    of_add_ons = ("training", "trainers", "zero", "privacy", "tools/programs", "federated_runs/federating", *of_elastic_runs)
     folders = ("driver", "worlds", "strategies", "compression", "optim", "integrations", *of_add_ons)
     for path in {path for each in folders for path in (PACKAGE / each).rglob("*.py")} - {*PACKAGE.glob("worlds/process/*")}:
         for node in ast.walk(ast.parse(path.read_text())):

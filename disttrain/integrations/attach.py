@@ -1,7 +1,8 @@
 """``disttrain.attach``: one call that adds a strategy to an existing training loop or Trainer.
 
-This module checks the arguments, unwraps model and optimizer, and dispatches: to a Trainer's hooks, to a site of an elastic run,
-to FSDP's meshes, or to the workers of a plain process group. It imports an add-on only where an argument asks for it.
+This module checks the arguments, unwraps model and optimizer, and dispatches: to DeepSpeed's route, to a Trainer's hooks, to a
+site of an elastic run, to FSDP's meshes, or to the workers of a plain process group. It imports an add-on only where an argument
+asks for it.
 """
 
 import atexit
@@ -31,7 +32,7 @@ from disttrain.integrations.divided_optimizer import warn_of_own_division
 from disttrain.integrations.first_broadcast import warn_of_broadcast
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.request import Request
-from disttrain.integrations.unwrapping import innermost, parameter_ids, unwrap
+from disttrain.integrations.unwrapping import engine_in, innermost, parameter_ids, trains_with_deepspeed, unwrap
 from disttrain.optim import OptimizerConfig
 from disttrain.strategies import DDPConfig, LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.strategies.roles import delays_gradients
@@ -82,7 +83,8 @@ def attach(
             the strategy exchanges no gradients, or if there is one process. It may also be a Trainer of transformers, TRL or
             Lightning that has not begun to train; a Trainer finishes by itself. Any of these may shard its model by FSDP2
             (``fully_shard``). The processes of a mesh, or of one replica of a hybrid mesh, are then one worker. Without ``join``,
-            a sharded Trainer takes a strategy that averages gradients. Under any but ``ddp``, it shards inside each host.
+            a sharded Trainer takes a strategy that averages gradients. Under any but ``ddp``, it shards inside each host. A
+            DeepSpeed engine, or a Trainer that builds one, takes such a strategy too, and needs no ``optimizer``.
         optimizer: the optimizer that the loop steps, or a list of several that it steps once each in every step. For a Trainer of
             transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
@@ -123,6 +125,10 @@ def attach(
         samples=samples,
         tokenizer=tokenizer_metadata(tokenizer),
     )
+    if engine_in(model) is not None or trains_with_deepspeed(model):
+        from disttrain.zero.attach import attach as attach_to_deepspeed
+
+        return attach_to_deepspeed(model, optimizer, request, privacy)
     if privacy is not None or type(optimizer).__module__.startswith("opacus."):
         from disttrain.privacy.guard import guarded
 

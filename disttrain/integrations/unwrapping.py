@@ -17,12 +17,15 @@ from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
 from disttrain.optim.several import SeveralOptimizers, members_of
 
-SHARDS = {"FullyShardedDataParallel", "DTensor", "DeepSpeedEngine"}
-"""Types of modules and parameters of which a worker holds only a part. DeepSpeed may not be installed, so these are names."""
+SHARDS = {"FullyShardedDataParallel", "DTensor"}
+"""Types of modules and parameters of which a worker holds only a part. Importing them takes a second, so these are names."""
 SHARDED = (
-    "a sharded model needs FSDP2 (torch's fully_shard), because no strategy can replace the exchanges of DeepSpeed or FSDP1. "
-    "docs/sharding.md#from-deepspeed-or-fsdp1 has FSDP2's settings for each stage of ZeRO"
+    "a sharded model needs FSDP2 (torch's fully_shard), because no strategy can replace the exchanges of FSDP1. Set "
+    "`fsdp_version: 2` in Accelerate's config, or fsdp_config={\"version\": 2} in a Trainer's arguments. For a loop, see "
+    "docs/sharding.md#from-deepspeed-or-fsdp1"
 )
+ENGINE = "DeepSpeedEngine"
+"""DeepSpeed may not be installed, so its class is known by name."""
 
 
 class Unwrapped(NamedTuple):
@@ -48,6 +51,8 @@ def unwrap(model: nn.Module, optimizer: Any, request: Request) -> Unwrapped:
     optimizer = optimizers[-1]
     has_fsdp2 = bool(sharded_parts(module))
     type_names = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
+    if ENGINE in type_names:
+        raise UserError("a part of this model is a DeepSpeed engine: give attach() that engine")
     if not has_fsdp2 and not SHARDS.isdisjoint(type_names):
         raise UserError(SHARDED)
     admit(module, getattr(model, "parameters_to_ignore", ()), keeps_its_memory=not has_fsdp2)
@@ -95,6 +100,20 @@ def innermost(model: Any) -> nn.Module:
     if not isinstance(model, nn.Module):
         raise UserError(f"attach() takes a module or a Trainer, not {type(model).__name__}")
     return model
+
+
+def engine_in(model: Any) -> Any:
+    """Returns the DeepSpeed engine that ``model`` is, or that Fabric has wrapped in it; else None."""
+    if not isinstance(model, nn.Module):
+        return None
+    inner = getattr(model, "_forward_module", model)
+    return inner if any(kind.__name__ == ENGINE for kind in type(inner).__mro__) else None
+
+
+def trains_with_deepspeed(trainer: Any) -> bool:
+    """Returns whether an object is a Trainer of transformers or Lightning that is going to build a DeepSpeed engine."""
+    is_lightnings = any(kind.__name__ == "DeepSpeedStrategy" for kind in type(getattr(trainer, "strategy", None)).__mro__)
+    return is_lightnings or bool(getattr(trainer, "is_deepspeed_enabled", False))
 
 
 def _scaler_of(optimizer: Optimizer) -> torch.amp.GradScaler | None:

@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 from weakref import WeakSet
 
 from disttrain.core.errors import UserError
-from disttrain.integrations.unwrapping import SHARDED
+from disttrain.integrations.unwrapping import SHARDED, trains_with_deepspeed
 from disttrain.strategies import QuantizedConfig, StrategyConfig
 from disttrain.tools.attaching.checking import names_a_strategy
 from disttrain.tools.attaching.instructions import Instructions
@@ -20,6 +20,7 @@ from disttrain.tools.programs.presence import (
 )
 from disttrain.tools.programs.watch import Guest, ModelWatch
 from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.zero.support import refuse_what_needs_a_driver
 
 ONLY_IN_TRAINERS = (
     "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
@@ -48,6 +49,9 @@ class InProgram:
         original(*args, **kwargs)
         announce_presence(self._task)
 
+    def build_engine(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self.watch.build_engine(original, *args, **kwargs)
+
     def build_optimizer(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Changes nothing. The guest exists from this call on, and so sees the steps of a program that builds no DDP."""
         original(*args, **kwargs)
@@ -65,10 +69,17 @@ class InAttachedProgram(InProgram):
         self._averaging = Averaging(config, self._refusal_of_loops(), self._leave_a_receipt)
         super().__init__(self._averaging)
 
+    def build_engine(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        refuse_what_needs_a_driver(self._instructions.joins, has_an_optimizer=self._layers.optimizer is not None)
+        super().build_engine(original, *args, **kwargs)
+
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer."""
         from disttrain.integrations.attach import attach  # a loop does not pay for this import
 
+        if trains_with_deepspeed(trainer):  # its engines are served as a loop's are
+            with self._averaging.route_for_engines().settling_for(trainer):
+                return original(trainer, *args, **kwargs)
         self._averaging.leave_to_a_trainer()
         with self.watch.in_a_trainer():
             if trainer not in self._trainers:

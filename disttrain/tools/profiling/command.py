@@ -20,8 +20,8 @@ from disttrain.worlds.process.shutdown import DONE, FAILED, USERS_MISTAKE
 
 EXAMPLE = "disttrain profile torchrun --nproc-per-node 2 train.py"
 NO_MODEL = (
-    "the command has ended, and on this host it has trained no model in torch's DDP or FSDP2, so there was nothing to time. "
-    "Start it on several processes, as you train. A script that sets PYTHONPATH must keep its earlier value"
+    "the command has ended, and on this host it has trained no model in torch's DDP or FSDP2 or in DeepSpeed, so there was "
+    "nothing to time. Start it on several processes, as you train. A script that sets PYTHONPATH must keep its earlier value"
 )
 NO_EXCHANGE = (
     "the program's optimizer steps on, but no gradients pass through torch's DDP or FSDP2, so there is nothing to time. Start it "

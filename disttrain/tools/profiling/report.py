@@ -34,7 +34,7 @@ def _setting_lines(setting: Mapping[str, Any]) -> list[str]:
     devices = ", ".join(f"{count} x {name}" for name, count in setting["devices"].items())
     hosts = "one host" if setting["hosts"] == 1 else f"{setting['hosts']} hosts"
     speed = f"{8 * setting['link_bytes_per_second'] / 1e6:,.0f} Mbit/s"
-    model = f"{setting['trained_parameters']:,} trained parameters under {'FSDP2' if setting['is_sharded'] else 'DDP'}"
+    model = f"{setting['trained_parameters']:,} trained parameters under {_library(setting)}"
     if setting["models"] > 1:
         model += f", in {setting['models']} models"
     if setting["own_hook"]:
@@ -45,6 +45,12 @@ def _setting_lines(setting: Mapping[str, Any]) -> list[str]:
         f"link       {speed} for each worker while all send, latency {_milliseconds(setting['latency_seconds'])}",
         f"model      {model}",
     ]
+
+
+def _library(setting: Mapping[str, Any]) -> str:
+    if setting.get("zero_stage") is not None:
+        return f"DeepSpeed's ZeRO-{setting['zero_stage']}"
+    return "FSDP2" if setting["is_sharded"] else "DDP"
 
 
 def _step_lines(findings: Findings) -> list[str]:
@@ -121,8 +127,18 @@ def _advice_for_the_network(findings: Findings) -> str:
         return f"With {findings.advised}, your program makes {speed:.2f} times as many steps:"
     if findings.cut_short:
         return "Let the program train for 64 steps, so that all exchanges are timed:"
+    if findings.setting.get("zero_stage") is not None:
+        return _advice_for_deepspeed(findings)
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
         return "No strategy was timed, because the model is sharded inside one host. If memory allows, take DDP, and look again:"
     switch = "set_requires_all_reduce(False)" if findings.setting["is_sharded"] else "no_sync()"
     return (f"Fewer bits gain too little here, because coding them takes time too. Accumulate gradients over more passes, with "
             f"{switch} in all but the last, and look again:")  # fmt: skip
+
+
+def _advice_for_deepspeed(findings: Findings) -> str:
+    if findings.exchanges.keys() & SETTINGS.keys():
+        return "Fewer bits gain too little here, because coding them takes time too. Take larger batches, and look again:"
+    if findings.setting["hosts"] == 1:
+        return "No strategy was timed, because the run has one host. If memory allows, take a lower stage, and look again:"
+    return "No strategy was timed, for the reason above. Change that, and look again:"

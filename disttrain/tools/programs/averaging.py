@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from multiprocessing.util import Finalize
+from typing import Any
 from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
@@ -44,6 +45,7 @@ from disttrain.tools.programs.sharded_hook import has_a_plain_hybrid_mesh, hook_
 from disttrain.tools.programs.step_watch import StepWatch
 from disttrain.tools.programs.watch import Guest, LatestScale, OwnHook
 from disttrain.worlds.traffic import Traffic
+from disttrain.zero.route import ZeroRoute
 
 STEPS_TO_NOTICE = 5
 """An optimizer's step before which its gradients must have passed the strategy. Programs also step to set an optimizer up."""
@@ -106,6 +108,7 @@ class Averaging(Guest):
         self._undo = ExitStack()  # never closed
         self._clock = LoopClock()
         self._steps = StepWatch(self._before_step, self._clock.after_step)
+        self._of_engines: ZeroRoute | None = None
         self._warned_of: set[str] = set()
         self._has_announced = False
         self._keeps_an_exchange = False  # whether the user was told that a model gets no strategy
@@ -130,6 +133,9 @@ class Averaging(Guest):
 
     def _expect(self, model: nn.Module) -> None:
         self._models[model] = None
+        self._promise_closing_lines()
+
+    def _promise_closing_lines(self) -> None:
         if self._closing_process != os.getpid():
             self._closing_process = os.getpid()
             self._on_telling()
@@ -190,6 +196,17 @@ class Averaging(Guest):
         self._announce(route.description, "error feedback" if route.keeps_errors else "")
         route.serve_other_models()
 
+    def serve_engine(self, engine: Any) -> None:
+        self._promise_closing_lines()
+        self._keeps_an_exchange = True  # the route says itself what it does
+        self.route_for_engines().serve(engine)
+        self._tell_of_changed_defaults()
+
+    def route_for_engines(self) -> ZeroRoute:
+        if self._of_engines is None:
+            self._of_engines = ZeroRoute(self._config)
+        return self._of_engines
+
     def _refuse_loops(self) -> None:
         if self._refusal:
             raise UserError(self._refusal)
@@ -220,6 +237,9 @@ class Averaging(Guest):
             _tell(f"note: {name} keeps {state} in each process, which the program does not save. It begins empty after a "
                   "restart: what was not yet sent of the last gradients is lost, and the run does not repeat bitwise. quantized "
                   "with 4 bits has no state")  # fmt: skip
+        self._tell_of_changed_defaults()
+
+    def _tell_of_changed_defaults(self) -> None:
         if not self._has_announced:
             self._has_announced = True
             for notice in notices_of(self._config, "strategy"):
@@ -284,6 +304,8 @@ class Averaging(Guest):
         if self._closing_process != os.getpid():  # a data loader's worker has inherited this, or it has run
             return
         self._closing_process = None
+        if self._of_engines is not None:
+            self._of_engines.log_the_gain()
         if self._has_exchanged:
             accounts = [account for account in self._accounts if account.own.cast_bytes]
             for line in closing_lines(self._config.name, accounts, self._steps.traffic, self._clock):

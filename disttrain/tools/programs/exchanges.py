@@ -6,7 +6,7 @@ This file must not have ``from __future__ import annotations``: DDP checks the h
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from types import SimpleNamespace
@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.dtensors import reshard
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
-from disttrain.core.wrapping import replaced
+from disttrain.core.wrapping import replaced, wrap
 from disttrain.driver.full_shard.blocks import has_replicas
 from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.driver.sharded import unused
@@ -31,6 +31,9 @@ from disttrain.tools.programs.sharded_hook import hook_into_shards
 from disttrain.tools.programs.watch import OwnHook
 from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.traffic import Traffic
+from disttrain.zero.backend import wrap_collectives
+from disttrain.zero.engines import served_engine_of
+from disttrain.zero.route import ZeroRoute
 
 Pause = Callable[[], AbstractContextManager[None]]
 
@@ -148,11 +151,45 @@ class _UntimedCollectives:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._inner, name)
-        return partial(self._call, attribute) if name.startswith(("all_gather", "reduce_scatter", "all_reduce")) else attribute
+        is_a_collective = name.startswith(("all_gather", "reduce_scatter", "all_reduce"))
+        return partial(_untimed, self._pause, attribute) if is_a_collective else attribute
 
-    def _call(self, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with self._pause():
-            work = collective(*args, **kwargs)
-            if work is not None:
-                work.wait()
-        return work
+
+class SwitchableZeRO(Switchable):
+    """``on_exchange`` is called after each backward pass that has one. DeepSpeed ends its exchange only then.
+
+    Args:
+        frozen: the program's engines without an optimizer, now and later. A strategy serves them too.
+    """
+
+    def __init__(self, engine: Any, frozen: Iterable[Any], on_exchange: Callable[[Switchable], None]) -> None:
+        super().__init__(engine.module, on_exchange)
+        self.stage = int(engine.zero_optimization_stage())
+        self._engine = engine
+        self._frozen = frozen
+        wrap(engine, "allreduce_gradients", self._end_the_exchange)
+
+    def _end_the_exchange(self, end: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        end(*args, **kwargs)
+        if self.stage > 1 or self._engine.is_gradient_accumulation_boundary():
+            self._note_an_exchange()
+
+    def takes_strategies(self, hosts: Hosts) -> bool:
+        return hosts.are_several
+
+    def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
+        wrap_collectives(partial(_untimed, pause), undo)
+
+    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
+        route = ZeroRoute(config, announces=False)
+        undo.callback(route.close)
+        for engine in (self._engine, *(each for each in self._frozen if served_engine_of(each.module) is None)):
+            route.serve(engine)
+
+
+def _untimed(pause: Pause, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with pause():
+        work = collective(*args, **kwargs)
+        if work is not None:
+            work.wait()
+    return work

@@ -8,7 +8,6 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch.compiler import disable as uncompiled
-from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain.tools.programs.step_clock import StepClock
@@ -33,11 +32,11 @@ class OptimizerSteps:
         self.sending: set[str] = set()
         self._on_step = on_step
         self._on_idling = on_idling
-        self._outermost: Optimizer | None = None  # the one that steps now; it may step others inside
+        self._outermost: object = None  # the one that steps now; it may step others inside
         self._start: Moment | None = None
         self._collectives_before = 0
         self._has_a_closure = False
-        self._idle_steps = WeakKeyDictionary[Optimizer, int]()
+        self._idle_steps = WeakKeyDictionary[object, int]()
         self._idle_since = 0.0
         register_optimizer_step_pre_hook(uncompiled(self._before))
         register_optimizer_step_post_hook(uncompiled(self._after))
@@ -48,7 +47,17 @@ class OptimizerSteps:
             self._begin_counting()
             self._has_a_closure = True
 
-    def _before(self, optimizer: Optimizer, *_: Any) -> None:
+    def step_of_deepspeed(self, engine: Any, step: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """Wraps the step of an engine, which steps torch's optimizer inside. Its collectives belong to the exchange."""
+        if not engine.is_gradient_accumulation_boundary():  # it only counts the pass
+            step(*args, **kwargs)
+            return
+        self._before(engine)
+        step(*args, **kwargs)
+        self._collectives_before = _num_collectives()
+        self._after(engine)
+
+    def _before(self, optimizer: object, *_: Any) -> None:
         if self._outermost in (None, optimizer):  # its last step may have raised
             self._outermost = optimizer
             self._has_a_closure = False
@@ -58,7 +67,7 @@ class OptimizerSteps:
         self._collectives_before = _num_collectives()
         self._start = None if self.clock is None else self.clock.before_the_optimizer()
 
-    def _after(self, optimizer: Optimizer, *_: Any) -> None:
+    def _after(self, optimizer: object, *_: Any) -> None:
         if optimizer is not self._outermost:
             return
         self._outermost = None

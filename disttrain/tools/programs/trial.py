@@ -18,27 +18,31 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.autograd import Variable
+from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from disttrain.core.disk import write_atomically
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
+from disttrain.core.wrapping import UncopiedHook, wrap
 from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.handshake import introduce
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.programs.averaging import only_averages
 from disttrain.tools.programs.ending import FINISHED, NO_EXCHANGE, end_trial
-from disttrain.tools.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP
+from disttrain.tools.programs.exchanges import Switchable, SwitchableDDP, SwitchableFSDP, SwitchableZeRO
 from disttrain.tools.programs.optimizer_steps import OptimizerSteps
 from disttrain.tools.programs.setting import setting_of
 from disttrain.tools.programs.step_clock import StepClock
-from disttrain.tools.programs.watch import Guest, LatestScale, OwnHook
+from disttrain.tools.programs.watch import CALLS_US_ITSELF, Guest, LatestScale, OwnHook, is_a_training_pass
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.memory import peak_since_reset, reset_peak_memory
 from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.zero.engines import served_engine_of
+from disttrain.zero.support import trains
 
 STRATEGIES: dict[str, InGroupsConfig] = {
     "4 bits": QuantizedConfig(bits=4),
@@ -62,6 +66,7 @@ class ProgramTrial(Guest):
         self._results_file = results
         self._ended_file = ended
         self._models: dict[nn.Module, Switchable] = {}
+        self._frozen_engines: list[Any] = []
         self._first: Switchable | None = None  # the model whose passes are counted
         self._clock: StepClock | None = None
         self._world: TorchWorld | None = None
@@ -93,6 +98,22 @@ class ProgramTrial(Guest):
 
     def serve_sharded(self, module: nn.Module) -> None:
         self._add(SwitchableFSDP(module, self._on_exchange))
+
+    def serve_engine(self, engine: Any) -> None:
+        if not trains(engine):
+            self._frozen_engines.append(engine)
+            return
+        self._add(SwitchableZeRO(engine, self._frozen_engines, self._after_an_engines_pass))
+        wrap(engine, "step", partial(self._optimizers.step_of_deepspeed, engine))
+        engine.module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_an_engines_pass)), prepend=True)
+
+    def _before_an_engines_pass(self, module: nn.Module, _: Any) -> None:
+        if not is_a_training_pass():
+            return
+        with ending_with_the_message():
+            if self._present not in STRATEGIES and served_engine_of(module) is not None:
+                raise UserError(CALLS_US_ITSELF)
+            self.before_pass(module)
 
     def _add(self, model: Switchable) -> None:
         if dist.get_world_size() == 1:
@@ -142,6 +163,14 @@ class ProgramTrial(Guest):
             self._is_ending_a_pass = True
             queue: Callable[..., None] = Variable._execution_engine.queue_callback
             queue(lambda: queue(self._end_the_pass))  # after the callbacks in which the pass waits for its exchange
+
+    def _after_an_engines_pass(self, model: Switchable) -> None:
+        if self._clock is None:  # the program has called only parts of its model
+            return
+        self._clock.in_backward()
+        self._first = self._first or model
+        if model is self._first:
+            self._end_the_pass()
 
     def _end_the_pass(self) -> None:
         assert self._clock is not None

@@ -1,4 +1,4 @@
-"""Notices the models that a program puts into torch's DDP or FSDP2, and their first pass with gradients.
+"""Notices the models that a program puts into torch's DDP or FSDP2, and their first pass with gradients; and DeepSpeed's engines.
 
 A model is served only from that pass on. Until then, the program may give it a hook of its own, or hand it to a Trainer.
 """
@@ -57,6 +57,10 @@ class Guest(ABC):
 
     @abstractmethod
     def serve_sharded(self, module: nn.Module) -> None: ...
+
+    @abstractmethod
+    def serve_engine(self, engine: Any) -> None:
+        """Runs in all processes when the program has built a DeepSpeed engine."""
 
     @abstractmethod
     def before_pass(self, model: nn.Module) -> None:
@@ -142,7 +146,7 @@ class ModelWatch:
         DistributedDataParallel._pre_forward = uncompiled(pre_forward)  # type: ignore[method-assign]
 
     def _before_ddps_forward(self, ddp: DistributedDataParallel) -> None:
-        if not _is_a_training_pass():
+        if not is_a_training_pass():
             return
         with ending_with_the_message():
             if ddp in self._waiting and _is_trained(ddp):
@@ -180,7 +184,7 @@ class ModelWatch:
         return result
 
     def _before_sharded_forward(self, block: nn.Module, _: Any) -> None:
-        if not _is_a_training_pass() or self.is_in_a_trainer:
+        if not is_a_training_pass() or self.is_in_a_trainer:
             return
         with ending_with_the_message():
             if block in self._waiting:
@@ -200,6 +204,16 @@ class ModelWatch:
             raise UserError(CALLS_US_ITSELF)
         self._guest.serve_sharded(module)
         self._served |= sharded_parts(module)
+
+    # --- DeepSpeed ---------------------------------------------------------------------------------------------------
+
+    def build_engine(self, original: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
+        """An engine is served at once, because its constructor is the last call that all processes are sure to make."""
+        from disttrain.zero.engines import initialize_anew
+
+        initialize_anew(original, engine, *args, **kwargs)
+        refuse_other_tasks(self._guest.task)
+        self._guest.serve_engine(engine)
 
 
 class LatestScale:
@@ -229,6 +243,6 @@ def _is_trained(module: nn.Module) -> bool:
     return any(each.requires_grad for each in module.parameters())
 
 
-def _is_a_training_pass() -> bool:
+def is_a_training_pass() -> bool:
     """Activation checkpoints repeat a forward pass inside backward, which does not count."""
     return torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0

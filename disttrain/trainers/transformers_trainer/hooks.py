@@ -391,7 +391,7 @@ def _exchanges_between_shards(trainer: Any, request: Request) -> bool:
 def _check_sharding(trainer: Any, request: Request) -> None:
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
     has_fsdp2 = getattr(plugin, "fsdp_version", 1) == 2
-    if trainer.is_deepspeed_enabled or (trainer.is_fsdp_enabled and not has_fsdp2):
+    if trainer.is_fsdp_enabled and not has_fsdp2:
         raise UserError(SHARDED)
     if _exchanges_between_shards(trainer, request):
         refuse_several_models(request.strategy)

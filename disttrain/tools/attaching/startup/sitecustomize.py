@@ -29,7 +29,7 @@ _ALWAYS = [
     ("torch.distributed.fsdp._fully_shard._fully_shard", "fully_shard", "fully_shard"),
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel.__init__", "refuse_sharding"),
     ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
-    ("deepspeed.runtime.engine", "DeepSpeedEngine.__init__", "refuse_sharding"),
+    ("deepspeed.runtime.engine", "DeepSpeedEngine.__init__", "build_engine"),
 ]
 WRAPPED = {
     "attach": [
@@ -41,7 +41,7 @@ WRAPPED = {
     "profile": _ALWAYS,
 }
 """For each verb: a module, a function in it, and that function's wrapper in `in_program.py`."""
-_TRAINING = ("build_ddp", "fully_shard", "refuse_sharding", "train")
+_TRAINING = ("build_ddp", "build_engine", "fully_shard", "refuse_sharding", "train")
 """The wrappers that show a distributed training. A Python without disttrain is a mere tool until it comes to one of these."""
 _marks: "list[mmap.mmap]" = []
 

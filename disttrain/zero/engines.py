@@ -1,0 +1,114 @@
+"""Puts the parts of one engine's route together, and knows which models have one."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import torch
+from torch import nn
+from torch.compiler import disable as uncompiled
+
+from disttrain.core.formatting import readable_bytes
+from disttrain.core.wrapping import UncopiedHook, wrapped
+from disttrain.driver.full_shard.proof import refuse_a_difference
+from disttrain.driver.gain import OwnExchange
+from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.zero.account import ZeroAccount
+from disttrain.zero.flat_gradients import FlatGradients
+from disttrain.zero.flat_groups import FlatGroup
+from disttrain.zero.flat_weights import FlatWeights
+from disttrain.zero.stage3_gradients import Stage3Gradients
+from disttrain.zero.stage3_weights import Stage3Weights
+from disttrain.zero.support import library, trains
+
+_SERVED = WeakKeyDictionary[nn.Module, "ref[ServedEngine]"]()
+
+
+class ServedEngine:
+    """Replaces the collectives of an ``engine`` until :meth:`close`. The engine's module keeps this object alive.
+
+    Without an ``exchange``, DeepSpeed keeps its collectives, and the ``account`` only counts them.
+
+    Attributes:
+        description: says what travels, and which memory that takes.
+    """
+
+    description = ""
+    _flat_weights: FlatWeights | None = None
+
+    def __init__(self, engine: Any, exchange: FullShard | None, account: ZeroAccount) -> None:
+        self._engine = engine
+        self._account = account
+        with ExitStack() as undo:  # a proof may fail
+            if exchange is not None:
+                if engine.fp16_enabled():
+                    exchange.loss_scale = lambda: engine.optimizer.loss_scale
+                serve = self._serve_stage_3 if engine.zero_optimization_stage() == 3 else self._serve_flat_groups
+                self.description = serve(exchange, account.own, undo)
+            undo.enter_context(engine.module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
+            undo.enter_context(wrapped(engine, "step", self._step))
+            _SERVED[engine.module] = ref(self)
+            undo.callback(_SERVED.pop, engine.module)
+            self._undo = undo.pop_all()
+
+    def _serve_stage_3(self, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> str:
+        engine = self._engine
+        weights = Stage3Weights(engine, exchange, own, undo)
+        undo.enter_context(wrapped(engine, "destroy", self._destroy))
+        if trains(engine):
+            Stage3Gradients(engine, exchange, weights.copy_bytes, own, undo)
+            return exchange.description(weights.copy_bytes)
+        if not exchange.keeps_a_copy:
+            return "the weights of a frozen engine travel exactly in every gather, because no copy of them is kept"
+        size = readable_bytes(weights.copy_bytes)
+        return f"the weights of a frozen engine travel only if they change. Their copy takes {size} in each process"
+
+    def _serve_flat_groups(self, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> str:
+        engine = self._engine
+        groups = [FlatGroup(engine.optimizer, index, exchange.hosts) for index in range(len(engine.optimizer.bit16_groups))]
+        are_as_expected = all(group.is_as_deepspeed_has_it() for group in groups)
+        what = "" if are_as_expected else "it lays out the partitions in a way that disttrain does not know"
+        refuse_a_difference(exchange, "all-gather", library(), what)
+        self._flat_weights = FlatWeights(engine, groups, exchange, own, undo)
+        gradients = FlatGradients(engine, groups, exchange, own, undo)
+        return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {exchange.how_weights_travel}. The "
+                f"host's sums of the gradients take {readable_bytes(gradients.sums_bytes)} in each process")  # fmt: skip
+
+    def _before_forward(self, *_: Any) -> None:
+        if torch.is_grad_enabled():
+            self._account.before_pass()
+
+    def _step(self, step: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """A loop may call it after every pass. The optimizer steps only after a step's last."""
+        steps_before = self._engine.global_steps
+        step(*args, **kwargs)
+        if self._engine.global_steps > steps_before:
+            self._account.after_step()
+
+    def _destroy(self, destroy: Callable[[], None]) -> None:
+        self._undo.close()
+        destroy()
+
+    def settle(self) -> None:
+        """Makes the model's own weights exact, as they always are under ZeRO-3. All processes must call it."""
+        if self._flat_weights is not None:
+            self._flat_weights.settle()
+
+    def close(self) -> None:
+        """Gives DeepSpeed its own collectives back, and frees the copy. All processes must call it, between two steps."""
+        self.settle()
+        self._undo.close()
+
+
+def initialize_anew(initialize: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Calls an engine's ``__init__``. That takes the model's weights, so those of an earlier engine must be exact by then."""
+    earlier = served_engine_of(kwargs.get("model"))
+    if earlier is not None:
+        earlier.close()
+    initialize(engine, *args, **kwargs)
+
+
+def served_engine_of(module: Any) -> ServedEngine | None:
+    served = _SERVED.get(module) if isinstance(module, nn.Module) else None
+    return None if served is None else served()

@@ -1,0 +1,105 @@
+"""The layout of ZeRO-1 and 2. The parameters of one of the optimizer's groups are views of a flat vector, a *flat group*.
+
+Each of the N processes owns an equal range of that vector, its *partition*. So the vector is a buffer ``[N, width]``, whose rows
+have different parameters. As in any full shard, a process handles the H rows of the processes with its own local rank.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from disttrain.strategies.full_shard.hosts import HostGroups
+from disttrain.strategies.full_shard.messages import Range, Ranges, Row, Shard
+
+
+class FlatPiece(NamedTuple):
+    """The ``entries`` of a flattened parameter that lie in some ``columns`` of the row that this process handles for a host."""
+
+    parameter: Tensor
+    entries: slice
+    host: int
+    columns: slice
+
+
+class FlatGroup:
+    """Describes the group with this ``index`` of DeepSpeed's ``optimizer``.
+
+    Attributes:
+        pieces: for each parameter, its pieces in the rows that this process handles. Most have none.
+    """
+
+    def __init__(self, optimizer: Any, index: int, hosts: HostGroups) -> None:
+        self.index = index
+        self._optimizer = optimizer
+        self._hosts = hosts
+        self.width = self.buffer.shape[1]
+        first = self.buffer.storage_offset()
+        self._offsets: dict[Tensor, int] = {each: each.storage_offset() - first for each in optimizer.bit16_groups[index]}
+        self.pieces = {each: list(self._pieces_of(each)) for each in sorted(self._offsets, key=self._offsets.__getitem__)}
+
+    # --- the weights. DeepSpeed may move their memory, so no view is kept ----------------------------------------------
+
+    @property
+    def buffer(self) -> Tensor:
+        """The rows of all processes, ``[N, width]``."""
+        return self._optimizer.bit16_groups_flat[self.index].detach().view(self._hosts.num_hosts * self._hosts.per_host, -1)
+
+    @property
+    def copy(self) -> Tensor:
+        """The rows that this process handles, ``[H, width]``."""
+        return self.buffer[self._hosts.local_rank :: self._hosts.per_host]
+
+    @property
+    def own(self) -> Tensor:
+        return self.copy[self._hosts.host]
+
+    def vectors(self) -> list[Tensor]:
+        """Returns the entries of each parameter, in the order of ``pieces``."""
+        flat = self.buffer.view(-1)
+        return [flat[self._offsets[each] : self._offsets[each] + each.numel()] for each in self.pieces]
+
+    # --- the layout ----------------------------------------------------------------------------------------------------
+
+    def _pieces_of(self, parameter: Tensor) -> Iterator[FlatPiece]:
+        for host, owner in enumerate(self._hosts.owners):
+            offset = self._offsets[parameter] - owner * self.width
+            columns = slice(max(offset, 0), min(offset + parameter.numel(), self.width))
+            if columns.start < columns.stop:
+                yield FlatPiece(parameter, slice(columns.start - offset, columns.stop - offset), host, columns)
+
+    def pieces_for(self, host: int) -> list[FlatPiece]:
+        return [piece for pieces in self.pieces.values() for piece in pieces if piece.host == host]
+
+    def columns_of(self, parameters: Iterable[Tensor]) -> list[slice]:
+        """Returns the columns in which any of the handled rows has one of the ``parameters``. They may overlap."""
+        return [piece.columns for each in parameters for piece in self.pieces.get(each, ())]
+
+    def rows(self) -> list[Row]:
+        return [tuple(shard for _, shard in self._shards_for(host)) for host in range(self._hosts.num_hosts)]
+
+    def ranges(self) -> tuple[Ranges, ...]:
+        hosts = range(self._hosts.num_hosts)
+        return tuple(tuple(Range.of(shard, column) for column, shard in self._shards_for(host)) for host in hosts)
+
+    def _shards_for(self, host: int) -> Iterator[tuple[int, Shard]]:
+        """Yields shards that cover a row, each after its first column. DeepSpeed's padding becomes shards too."""
+        end = 0
+        for parameter, entries, _, columns in self.pieces_for(host):
+            if columns.start > end:
+                yield self._shard(slice(end, columns.start), (columns.start - end,), 0)
+            yield self._shard(columns, tuple(parameter.shape), entries.start)
+            end = columns.stop
+        if end < self.width:
+            yield self._shard(slice(end, self.width), (self.width - end,), 0)
+
+    def _shard(self, columns: slice, shape: tuple[int, ...], start: int) -> tuple[int, Shard]:
+        name = f"column {columns.start} of group {self.index}"
+        return columns.start, Shard(name, shape, columns.stop - columns.start, self.buffer.dtype, start)
+
+    def is_as_deepspeed_has_it(self) -> bool:
+        """Returns whether the parameters are the views that we take them for, and whether the same are this process's."""
+        pairs = zip(self.pieces, self.vectors(), strict=True)
+        are_views = all(each.is_contiguous() and each.data_ptr() == vector.data_ptr() for each, vector in pairs)
+        ours = {piece.parameter for piece in self.pieces_for(self._hosts.host)}
+        return are_views and ours == {each for each in self._optimizer.params_in_partition[self.index] if each.numel()}

@@ -1,0 +1,123 @@
+"""Replaces the reduce-scatter of ZeRO-3's buckets. DeepSpeed still fills them, and converts, adds and offloads the results.
+
+DeepSpeed flattens each parameter, and cuts it into N equal shards, of which the last may be partly padding. Before a step's last
+pass, it gets only this host's sums. The other hosts' wait, if they fit, and come with the last pass.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from disttrain.core.tensors import joined
+from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.full_shard.proof import prove_reduce_scatter
+from disttrain.driver.gain import OwnExchange
+from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.worlds.traffic import transpose_wire_bytes
+from disttrain.zero.backend import ring_bytes
+from disttrain.zero.stage3_shards import rows_of, shard_entries, without_padding
+from disttrain.zero.support import AVERAGE_AND_SCATTER, library
+
+
+class Stage3Gradients:
+    """Serves the gradients of an ``engine`` until ``undo`` is closed.
+
+    Args:
+        copy_bytes: the memory of this process's part of the copy of the weights.
+        own: counts what DeepSpeed would send.
+    """
+
+    def __init__(self, engine: Any, exchange: FullShard, copy_bytes: int, own: OwnExchange, undo: ExitStack) -> None:
+        optimizer = engine.optimizer
+        self._engine = engine
+        self._exchange = exchange
+        self._copy_bytes = copy_bytes
+        self._own = own
+        trained = [parameter for group in optimizer.fp16_groups for parameter in group]
+        self._names = {parameter: f"parameter {index}" for index, parameter in enumerate(trained)}
+        self._entries = sum(map(shard_entries, trained))
+        self._held: dict[GradientBlock, int] = {}  # the blocks that have held sums in this step, with their entries
+        sample = without_padding(trained[0].ds_tensor, trained[0]).to(engine.device, optimizer.communication_data_type)
+        prove_reduce_scatter(exchange, sample, 1 / exchange.world.size, self._by_deepspeed, library())
+        undo.enter_context(wrapped(optimizer, AVERAGE_AND_SCATTER, self._average_and_scatter))
+        undo.enter_context(wrapped(optimizer, "independent_gradient_partition_epilogue", self._end_the_pass))
+        undo.enter_context(wrapped(optimizer, "step", self._step))
+        undo.enter_context(wrapped(optimizer, "zero_grad", self._zero_grad))
+
+    def _by_deepspeed(self, output: Tensor, piece: Tensor) -> None:
+        """Passes the piece as the gradients of two parameters, so that their order in a row is proven too."""
+        from deepspeed.runtime.zero.stage3 import reduce_scatter_coalesced
+
+        gradients = [each.flatten() for each in piece.view(self._exchange.world.size, -1).chunk(2, dim=1)]
+        output.copy_(torch.cat(reduce_scatter_coalesced(gradients, self._engine.optimizer.dp_process_group)))
+
+    # --- a bucket ------------------------------------------------------------------------------------------------------
+
+    def _average_and_scatter(self, original: Callable[..., Any], parameters: Sequence[Tensor], /, *args: Any) -> Any:
+        from deepspeed.runtime.zero import stage3
+
+        with replaced(stage3, "reduce_scatter_coalesced", partial(self._reduce_scatter, parameters)):
+            return original(parameters, *args)
+
+    def _reduce_scatter(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor], group: Any) -> list[Tensor]:
+        exchange = self._exchange
+        size = exchange.world.size
+        buffer = joined([_as_rows(gradient, size) for gradient in gradients])
+        names = [self._names[each] for each in parameters]
+        rows = rows_of(parameters, names, [buffer.dtype] * len(names), exchange.hosts)
+        block = exchange.gradient_block(rows, buffer, exactly=True)
+        holds = not self._engine.is_gradient_accumulation_boundary() and self._can_hold
+        self._own.num_bytes += ring_bytes("reduce_scatter", buffer.nbytes, buffer.is_cuda)
+        if holds:
+            self._held[block] = buffer.shape[1]
+        else:  # ddp_cast sends the gradients and the weights once each, in 16 bits
+            self._own.cast_bytes += 2 * transpose_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
+        own = buffer.new_empty(buffer.shape[1])
+        exchange.reduce_scatter_(block, own, buffer, 1 / size, names, holds)
+        shards = own.split([shard_entries(each) for each in parameters])
+        return [without_padding(shard, parameter) for shard, parameter in zip(shards, parameters, strict=True)]
+
+    @cached_property
+    def _can_hold(self) -> bool:
+        return self._exchange.can_hold(self._entries, self._copy_bytes)
+
+    # --- sums that no bucket of the last pass has sent -----------------------------------------------------------------
+
+    def _end_the_pass(self, epilogue: Callable[[], None]) -> None:
+        epilogue()
+        have_buckets_changed = sum(self._held.values()) > self._entries  # more sums wait than there is memory for
+        if self._engine.is_gradient_accumulation_boundary() or have_buckets_changed:
+            self._send_held()
+
+    def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._send_held()  # a loop may name the last pass after it has made it
+        return step(*args, **kwargs)
+
+    def _send_held(self) -> None:
+        from deepspeed.accelerator import get_accelerator
+
+        self._held.clear()
+        if not self._exchange.holds_sums:
+            return
+        late = self._exchange.send_held()
+        parameters = [each for each, name in self._names.items() if name in late]
+        self._engine.optimizer.partition_grads(parameters, [without_padding(late[self._names[p]], p) for p in parameters])
+        get_accelerator().synchronize()  # as DeepSpeed's epilogue does, after which the CPU may read offloaded gradients
+
+    def _zero_grad(self, zero_grad: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._held.clear()
+        self._exchange.drop_held(set(self._names.values()))
+        zero_grad(*args, **kwargs)
+
+
+def _as_rows(gradient: Tensor, num_processes: int) -> Tensor:
+    """Returns the shards ``[N, n]``. They are padded with zeros, because the compressor's scales would see anything else."""
+    flat = gradient.reshape(-1)
+    missing = -len(flat) % num_processes
+    return (F.pad(flat, (0, missing)) if missing else flat).view(num_processes, (len(flat) + missing) // num_processes)

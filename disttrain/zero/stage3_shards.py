@@ -1,0 +1,48 @@
+"""The layout of ZeRO-3. Each parameter is flattened, padded, and cut into N equal shards, which may begin inside a matrix's row.
+
+DeepSpeed keeps the own shard in the parameter's ``ds_tensor``. The parameter itself is empty unless it has been gathered.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from disttrain.compression.base import ceil_div
+from disttrain.strategies.full_shard.hosts import HostGroups
+from disttrain.strategies.full_shard.messages import Row, Shard
+
+
+def shard_entries(parameter: Any) -> int:
+    return ceil_div(parameter.ds_numel, dist.get_world_size())
+
+
+def shard_bytes(parameter: Any) -> int:
+    return shard_entries(parameter) * parameter.ds_tensor.element_size()
+
+
+def without_padding(shard: Tensor, parameter: Any) -> Tensor:
+    """Returns the real entries of this process's ``shard`` of a parameter, or of its gradient."""
+    return shard[: max(0, parameter.ds_numel - dist.get_rank() * len(shard))]
+
+
+def own_row(parameters: Sequence[Any], device: torch.device) -> Tensor:
+    """Returns the bytes of this process's shards. Their padding is zero; DeepSpeed's own may never have been written."""
+    parts = []
+    for parameter in parameters:
+        real = without_padding(parameter.ds_tensor.detach(), parameter).to(device)
+        parts.append(real)
+        if len(real) < shard_entries(parameter):
+            parts.append(real.new_zeros(shard_entries(parameter) - len(real)))
+    return torch.cat([part.view(torch.uint8) for part in parts])
+
+
+def rows_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], hosts: HostGroups) -> list[Row]:
+    """Describes the shards of each process that ``hosts.owners`` lists."""
+    described = list(zip(names, parameters, map(shard_entries, parameters), dtypes, strict=True))
+    return [
+        tuple(Shard(name, tuple(each.ds_shape), entries, dtype, owner * entries) for name, each, entries, dtype in described)
+        for owner in hosts.owners
+    ]

@@ -1,0 +1,267 @@
+"""Replaces the all-gathers of ZeRO-3's passes by ones from the host's copy, and tells that copy what happens to the weights.
+
+The copy has fixed blocks, and the first gather of a forward pass brings all of them up to date. DeepSpeed's buckets for
+prefetching would not do as blocks: they differ after a resume and after an evaluation, and the result would differ with them.
+
+Passes gather by ``all_gather_coalesced``. Saving, ``GatheredParameters`` and the small parameters that DeepSpeed keeps whole, its
+*persistent* ones, go through ``all_gather``, which stays DeepSpeed's and exact.
+
+On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that it waits only for its own weights, we
+have two streams: one refreshes the blocks, and one gathers from those that are ready.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.compiler import disable as uncompiled
+
+from disttrain.core.batching import in_batches
+from disttrain.core.tensors import joined
+from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
+from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
+from disttrain.driver.gain import OwnExchange
+from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.strategies.full_shard.weights import send_exactly_
+from disttrain.zero.backend import ring_bytes
+from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries
+from disttrain.zero.support import library, trains
+
+BLOCK_ENTRIES = 2**28
+"""A block ends once its parameters have so many entries. The first modules compute while later blocks travel."""
+_GATHERED_INEXACTLY: set[int] = set()
+"""The ``ds_id`` of each parameter whose last gather was from an inexact copy. One ``all_gather`` may be for several engines."""
+
+
+class _CopiedParameters:
+    """The parameters of one block of the copy.
+
+    Attributes:
+        refreshed: on a GPU, the event after which the copy may be read.
+    """
+
+    refreshed: Any = None
+
+    def __init__(self, parameters: Sequence[Any], exchange: FullShard, is_trained: bool) -> None:
+        self.parameters = parameters
+        self.is_trained = is_trained
+        self.is_exact = not is_trained or exchange.of_weights is None
+        names = [str(index) for index in range(len(parameters))]
+        rows = rows_of(parameters, names, [each.ds_tensor.dtype for each in parameters], exchange.hosts)
+        self.weights = exchange.weight_block(rows, lambda: [each.ds_tensor for each in parameters], self.is_exact)
+        self._offsets = dict(zip(parameters, self.weights.offsets, strict=True))
+
+    def copy_of(self, parameter: Any) -> Tensor:
+        """Returns the bytes ``[H, n]`` of the shards that this process handles."""
+        assert self.weights.copy is not None
+        return self.weights.copy.narrow(1, self._offsets[parameter], shard_bytes(parameter))
+
+
+class _Gathering:
+    """Takes the place of DeepSpeed's handle of an all-gather. DeepSpeed waits for it once for each parameter."""
+
+    def __init__(self, parameters: Sequence[Any], wholes: Sequence[Tensor], wait: Callable[[], None]) -> None:
+        self._pending = list(zip(parameters, wholes, strict=True))
+        self._wait = wait
+        for parameter in parameters:
+            parameter.ds_status = type(parameter.ds_status).INFLIGHT
+
+    def wait(self, handle_dependency: bool = True) -> None:
+        if self._pending:
+            self._wait()
+        for parameter, whole in self._pending:
+            parameter.data = whole
+            parameter.ds_status = type(parameter.ds_status).AVAILABLE
+        self._pending = []
+
+
+class Stage3Weights:
+    """Serves the gathers of an ``engine`` until ``undo`` is closed. ``own`` counts what DeepSpeed would send."""
+
+    def __init__(self, engine: Any, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> None:
+        self._exchange = exchange
+        self._own = own
+        self._module = engine.module
+        self._streams = torch.get_device_module(engine.device)  # on a CPU, they do nothing
+        self._computing = self._streams.current_stream()
+        self._refreshing = self._streams.Stream()
+        self._gathering = self._streams.Stream()
+        self._outermost: nn.Module | None = None  # the module whose forward pass runs now
+        self._is_checked = False  # whether the copy has been brought up to date in this pass
+        parameters = list(engine.module.parameters())
+        self._prove(parameters)
+        self._blocks = _blocks_of(engine, exchange)
+        self._block_of = {parameter: block for block in self._blocks for parameter in block.parameters}
+        self.copy_bytes = exchange.hosts.num_hosts * sum(block.weights.nbytes for block in self._blocks)
+        undo.callback(_release_the_inexact, parameters)
+        undo.callback(self._wait_for_our_streams)
+        self._watch(engine, undo)
+        for parameter in parameters:
+            undo.enter_context(replaced(parameter, "all_gather_coalesced", self._all_gather_coalesced))
+            undo.enter_context(wrapped(parameter, "all_gather", partial(_all_gather_exactly, parameter)))
+
+    def _watch(self, engine: Any, undo: ExitStack) -> None:
+        before = UncopiedHook(uncompiled(self._before_forward))
+        after = UncopiedHook(uncompiled(self._after_forward))
+        for module in engine.module.modules():  # a program may call any of them directly
+            undo.enter_context(module.register_forward_pre_hook(before, prepend=True))  # before DeepSpeed's
+            undo.enter_context(module.register_forward_hook(after, always_call=True))
+        undo.enter_context(wrapped(engine, "save_checkpoint", self._begin_anew))
+        undo.enter_context(wrapped(engine, "load_checkpoint", self._begin_anew))
+        if trains(engine):
+            undo.enter_context(wrapped(engine.optimizer, "step", self._step))
+
+    # --- what happens to the weights -----------------------------------------------------------------------------------
+
+    def _before_forward(self, module: nn.Module, _: Any) -> None:
+        is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
+        if not is_in_backward and (self._outermost is None or module is self._module):  # an interrupted pass has had no end
+            self._outermost = module
+            self._computing = self._streams.current_stream()
+            self._is_checked = False
+
+    def _after_forward(self, module: nn.Module, *_: Any) -> None:
+        if module is self._outermost:
+            self._outermost = None
+            self._computing.wait_stream(self._refreshing)  # the program may now write to the shards
+
+    def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        trained = [block.weights for block in self._blocks if block.is_trained]
+        self._wait_for_our_streams()
+        for weights in trained:
+            weights.before_step(range(len(weights.shards)))
+        result = step(*args, **kwargs)
+        for weights in trained:
+            weights.after_step(range(len(weights.shards)))
+        self._outermost = None
+        self._is_checked = False
+        return result
+
+    def _begin_anew(self, save_or_load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        for block in self._blocks:
+            block.weights.note_a_save()
+        return save_or_load(*args, **kwargs)
+
+    def _wait_for_our_streams(self) -> None:
+        self._computing.wait_stream(self._refreshing)
+        self._computing.wait_stream(self._gathering)
+
+    def _refresh(self) -> None:
+        """Waits until a pass gathers, because a process may make a pass alone with parameters that are whole already."""
+        exchange = self._exchange
+        device = exchange.world.device
+        self._is_checked = True
+        self._wait_for_our_streams()
+        with self._streams.stream(self._computing):
+            for block in self._blocks:
+                block.weights.allocate(device)
+            exchange.check(block.weights for block in self._blocks)
+        self._refreshing.wait_stream(self._computing)
+        self._gathering.wait_stream(self._computing)
+        with self._streams.stream(self._refreshing):
+            for block in self._blocks:
+                exchange.refresh(block.weights, partial(own_row, block.parameters, device))
+                block.refreshed = self._refreshing.record_event()
+
+    # --- gathering -----------------------------------------------------------------------------------------------------
+
+    def _all_gather_coalesced(self, parameters: Iterable[Any], safe_mode: bool = False, quantize: bool = False) -> _Gathering:
+        if not self._is_checked:
+            self._refresh()
+        ordered = sorted(parameters, key=lambda each: each.ds_id)  # DeepSpeed's order differs between processes
+        copied = [each for each in ordered if each in self._block_of]
+        others = [each for each in ordered if each not in self._block_of]
+        for block in {self._block_of[each] for each in copied}:
+            self._gathering.wait_event(block.refreshed)
+        with self._streams.stream(self._gathering):
+            rows = [self._block_of[each].copy_of(each) for each in copied]
+            if others:
+                rows.append(self._exact_rows(others))
+            wholes = self._gather_inside(copied + others, joined(rows))
+        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._block_of[each].is_exact)
+        whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
+        self._own.num_bytes += ring_bytes("all_gather", whole_bytes, wholes[0].is_cuda)
+        return _Gathering(copied + others, wholes, partial(self._wait_for, self._gathering.record_event()))
+
+    def _wait_for(self, event: Any) -> None:
+        self._streams.current_stream().wait_event(event)
+
+    def _exact_rows(self, parameters: Sequence[Any]) -> Tensor:
+        """Returns the bytes ``[H, n]`` of parameters that have no copy, from their owners."""
+        hosts = self._exchange.hosts
+        own = own_row(parameters, self._exchange.world.device)
+
+        def send() -> Tensor:
+            rows = own.new_empty(hosts.num_hosts, len(own))
+            send_exactly_(hosts, rows, own, [slice(0, len(own))])
+            return rows
+
+        rows: Tensor = hosts.across.run(send)
+        return rows
+
+    def _gather_inside(self, parameters: Sequence[Any], rows: Tensor) -> list[Tensor]:
+        """Returns whole parameters. ``rows [H, n]`` has the bytes of the shards that this process handles."""
+        buffer = rows.new_empty(self._exchange.world.size, rows.shape[1])
+        self._exchange.gather_inside_(buffer, rows)
+        wholes = []
+        for parameter, shards in zip(parameters, buffer.split([shard_bytes(each) for each in parameters], dim=1), strict=True):
+            padded = shards.reshape(-1).view(parameter.ds_tensor.dtype)
+            wholes.append(padded[: parameter.ds_numel].view(parameter.ds_shape))
+            if padded.is_cuda:
+                padded.record_stream(self._computing)
+        return wholes
+
+    # --- the proof -----------------------------------------------------------------------------------------------------
+
+    def _prove(self, parameters: Sequence[Any]) -> None:
+        from deepspeed.comm import allgather_fn
+
+        exchange = self._exchange
+        are_as_expected = all(each.ds_tensor.shape == (shard_entries(each),) for each in parameters)
+        what = "" if are_as_expected else "it lays out the shards in a way that disttrain does not know"
+        refuse_a_difference(exchange, "all-gather", library(), what)
+        prove_all_gather(exchange, parameters[0].ds_tensor.to(exchange.world.device), allgather_fn, library())
+        matrices = [each for each in parameters if len(each.ds_shape) > 1 and each.ds_status.name == "NOT_AVAILABLE"]
+        if matrices:
+            self._prove_a_parameter(min(matrices, key=lambda each: each.ds_numel))
+
+    def _prove_a_parameter(self, parameter: Any) -> None:
+        [ours] = self._gather_inside([parameter], self._exact_rows([parameter]))
+        parameter.all_gather_coalesced([parameter]).wait()
+        is_equal = torch.equal(ours.flatten().view(torch.uint8), parameter.data.flatten().view(torch.uint8))
+        parameter.partition()
+        refuse_a_difference(self._exchange, "all-gather", library(), "" if is_equal else "it puts a parameter together otherwise")
+
+
+def _blocks_of(engine: Any, exchange: FullShard) -> list[_CopiedParameters]:
+    """Leaves out persistent parameters that train. DeepSpeed gathers them exactly after each step, and a pass only at times."""
+    if not exchange.keeps_a_copy:
+        return []
+    stepped = {each for group in engine.optimizer.fp16_groups for each in group} if trains(engine) else set()
+    frozen = [each for each in engine.module.parameters() if each not in stepped]
+    trained = [each for each in engine.module.parameters() if each in stepped and not each.ds_persist]
+    return [
+        _CopiedParameters(batch, exchange, is_trained)
+        for parameters, is_trained in ((frozen, False), (trained, True))
+        for batch in in_batches(parameters, lambda each: each.ds_numel, BLOCK_ENTRIES)
+    ]
+
+
+def _all_gather_exactly(
+    parameter: Any, all_gather: Callable[..., Any], /, param_list: Sequence[Any] | None = None, *args: Any, **kwargs: Any
+) -> Any:
+    """DeepSpeed's ``all_gather`` skips what is whole already, such as parameters that an evaluation has left."""
+    _release_the_inexact([parameter] if param_list is None else param_list)
+    return all_gather(param_list, *args, **kwargs)
+
+
+def _release_the_inexact(parameters: Iterable[Any]) -> None:
+    """Parameters that a running pass needs stay as they are."""
+    for parameter in parameters:
+        is_needed = parameter.ds_active_sub_modules or parameter.ds_status.name == "INFLIGHT"
+        if parameter.ds_id in _GATHERED_INEXACTLY and not is_needed:
+            _GATHERED_INEXACTLY.remove(parameter.ds_id)
+            parameter.partition()

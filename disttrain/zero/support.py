@@ -1,0 +1,178 @@
+"""The versions and settings of DeepSpeed that are served, and the inner functions that the routes need. All else is refused."""
+
+from collections.abc import Iterator
+from functools import reduce
+from typing import Any
+
+import torch.distributed as dist
+from torch.torch_version import TorchVersion
+
+from disttrain.core.errors import UserError
+from disttrain.strategies import DDPConfig, StrategyConfig
+from disttrain.strategies.every_step import keeps_a_full_shard
+
+OLDEST = "0.18.4"
+NEWEST = "0.20.4"
+"""The versions that the tests run."""
+PAGE = "docs/deepspeed.md#what-is-refused"
+
+SERVED_SETTINGS = {
+    "allgather_bucket_size", "allgather_partitions", "allgather_sequential", "compute_grad_norm", "cpu_offload",
+    "cpu_offload_param", "cpu_offload_use_pin_memory", "elastic_checkpoint", "enable_sanity_checks",
+    "gather_16bit_weights_on_model_save", "ignore_unused_parameters", "leaf_module", "load_from_fp32_weights",
+    "log_trace_cache_warnings", "max_live_parameters", "max_reuse_distance", "memory_efficient_linear",
+    "model_persistence_threshold", "module_granularity_threshold", "offload_optimizer", "offload_param", "overlap_comm",
+    "override_module_apply", "param_persistence_threshold", "parameter_alignment", "prefetch_bucket_size", "reduce_bucket_size",
+    "round_robin_gradients", "stage", "stage3_gather_fp16_weights_on_model_save", "sub_group_size",
+    "use_multi_rank_bucket_allreduce",
+}  # fmt: skip
+"""The fields of ``zero_optimization`` that may differ from their defaults. Each stage serves one more."""
+ALSO_SERVED = {1: "reduce_scatter", 2: "reduce_scatter", 3: "contiguous_gradients"}
+OPTIMIZERS = {"DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3", "DeepSpeedZeRoOffload"}
+"""The last is that of a frozen engine under ZeRO-3."""
+
+AVERAGE_AND_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
+SEAMS_OF_ALL = ("deepspeed.comm.comm.cdb", "engine.allreduce_gradients", "engine.is_gradient_accumulation_boundary")
+SEAMS_OF_FLAT_GROUPS = (
+    "deepspeed.runtime.zero.stage_1_and_2.all_gather_dp_groups",
+    "optimizer.average_tensor",
+    "optimizer.bit16_groups",
+    "optimizer.bit16_groups_flat",
+    "optimizer.communication_data_type",
+    "optimizer.gradient_accumulation_dtype",
+    "optimizer.gradient_reduction_w_predivide",
+    "optimizer.independent_gradient_partition_epilogue",
+    "optimizer.params_in_partition",
+    "optimizer.reduce_independent_p_g_buckets_and_remove_grads",
+    "optimizer.reduce_scatter",
+    "optimizer.single_partition_of_fp32_groups",
+)
+SEAMS_OF_STAGE_3_WEIGHTS = (
+    "deepspeed.comm.allgather_fn",
+    "parameter.all_gather",
+    "parameter.all_gather_coalesced",
+    "parameter.ds_active_sub_modules",
+    "parameter.ds_persist",
+    "parameter.ds_status",
+    "parameter.ds_tensor",
+    "parameter.partition",
+)
+SEAMS_OF_STAGE_3_GRADIENTS = (
+    "deepspeed.runtime.zero.stage3.reduce_scatter_coalesced",
+    f"optimizer.{AVERAGE_AND_SCATTER}",
+    "optimizer.communication_data_type",
+    "optimizer.fp16_groups",
+    "optimizer.independent_gradient_partition_epilogue",
+    "optimizer.partition_grads",
+)
+
+
+def library() -> str:
+    import deepspeed
+
+    return f"DeepSpeed {deepspeed.__version__}"
+
+
+def is_a_known_version() -> bool:
+    import deepspeed
+
+    return bool(OLDEST <= TorchVersion(deepspeed.__version__.partition("+")[0]) <= NEWEST)
+
+
+def trains(engine: Any) -> bool:
+    """Returns False for an engine without an optimizer, such as that of a frozen reference."""
+    return hasattr(engine.optimizer, "step")
+
+
+def refuse_other_strategies(config: StrategyConfig) -> None:
+    if not keeps_a_full_shard(config) and not isinstance(config, DDPConfig):
+        what = "strategy.delay=1" if getattr(config, "delay", 0) else config.name
+        raise UserError(f"{what} needs the optimizer's step, and DeepSpeed keeps that: take quantized, ef21, econtrol, "
+                        "compressed or ddp_cast, without a delay")  # fmt: skip
+
+
+def refuse_what_needs_a_driver(joins: bool, has_an_optimizer: bool) -> None:
+    if joins:
+        raise UserError("a program with DeepSpeed cannot join an elastic run: remove join, or take FSDP2 in place of DeepSpeed")
+    if has_an_optimizer:
+        raise UserError("DeepSpeed keeps its own optimizer, so disttrain cannot give it another: remove that optimizer, or take "
+                        "FSDP2 in place of DeepSpeed")  # fmt: skip
+
+
+def refuse_what_is_not_served(engine: Any, keeps_a_copy: bool) -> None:
+    """Raises a UserError that names the first setting which is not served, or a function that this version lacks."""
+    try:
+        refusal = next(_refusals(engine, keeps_a_copy), None)
+        for seam in _seams_of(engine) if refusal is None else ():
+            _look_up(seam, engine)
+    except AttributeError as error:
+        raise UserError(f"{library()} lacks what disttrain needs of it ({error}): install a version from {OLDEST} to {NEWEST}, "
+                        "or take the strategy ddp") from None  # fmt: skip
+    if refusal is not None:
+        what, way_out = refusal
+        raise UserError(f"DeepSpeed's {what} is not served: {way_out}, or take the strategy ddp. See {PAGE}")
+
+
+def _refusals(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
+    """Yields what is not served, each with its way out."""
+    if engine.zero_optimization_stage() == 0:
+        yield "zero_optimization.stage=0", "set the stage to 1, which also needs less memory"
+    yield from _refusals_of_the_layout(engine)
+    yield from _refusals_of_zeros_settings(engine, keeps_a_copy)
+    yield from _refusals_of_other_settings(engine)
+    if type(engine.optimizer).__name__ not in OPTIMIZERS:
+        yield type(engine.optimizer).__name__, "remove the setting that selects it"
+
+
+def _refusals_of_the_layout(engine: Any) -> Iterator[tuple[str, str]]:
+    for kind in type(engine).__mro__:
+        if kind.__module__.startswith("deepspeed.") and kind.__name__ != "DeepSpeedEngine":
+            yield kind.__name__, "train without a pipeline and without hybrid_engine"
+    if engine.has_moe_layers:
+        yield "expert parallelism", "take the model's own experts in place of DeepSpeed's"
+    if engine.dp_world_size != dist.get_world_size() or engine.sequence_parallel_size != 1 or engine.mp_world_size != 1:
+        yield "tensor or sequence parallelism", "let ZeRO alone divide the work"
+
+
+def _refusals_of_zeros_settings(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
+    zero = engine._config.zero_config
+    served = SERVED_SETTINGS | {ALSO_SERVED[zero.stage]}
+    for name, field in type(zero).model_fields.items():
+        if name not in served and getattr(zero, name) != field.get_default(call_default_factory=True):
+            yield f"zero_optimization.{field.alias or name}", "remove that setting"
+    for name in ("offload_optimizer", "offload_param"):
+        if getattr(getattr(zero, name), "device", "none") == "nvme":
+            yield f"{name}.device=nvme", "offload to the cpu"
+    if zero.stage == 3 and keeps_a_copy and getattr(zero.offload_param, "device", "none") != "none":
+        yield "offload_param with a copy of the weights on the GPUs", "remove it, or set strategy.weight_bits=no_copy"
+
+
+def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
+    config = engine._config
+    model_dtype, accumulation_dtype = engine.get_data_types()
+    if engine.zero_optimization_stage() == 1 and model_dtype != accumulation_dtype:
+        yield "data_types.grad_accum_dtype under stage 1", "set the stage to 2"
+    is_set = {
+        "compile.deepcompile": config.compile_config.deepcompile,
+        "gradient_predivide_factor": config.gradient_predivide_factor != 1.0,
+        "managed_gradient_accumulation": not getattr(config, "managed_gradient_accumulation", True),
+        "prescale_gradients": config.prescale_gradients,
+        "torch_autocast": config.torch_autocast_enabled,
+    }
+    yield from ((name, "remove that setting") for name in is_set if is_set[name])
+    if "Muon" in type(engine.basic_optimizer).__name__:
+        yield "Muon", "take an optimizer that treats each entry by itself, such as AdamW"
+
+
+def _seams_of(engine: Any) -> tuple[str, ...]:
+    if engine.zero_optimization_stage() < 3:
+        return SEAMS_OF_ALL + SEAMS_OF_FLAT_GROUPS
+    return SEAMS_OF_ALL + SEAMS_OF_STAGE_3_WEIGHTS + (SEAMS_OF_STAGE_3_GRADIENTS if trains(engine) else ())
+
+
+def _look_up(seam: str, engine: Any) -> None:
+    import deepspeed
+
+    roots = {"deepspeed": deepspeed, "engine": engine, "optimizer": engine.optimizer, "parameter": next(engine.parameters())}
+    root, *names = seam.split(".")
+    reduce(getattr, names, roots[root])

@@ -1,0 +1,29 @@
+"""Importing this file lets DeepSpeed and the Trainers run on CPUs with gloo. It holds all stand-ins for their checks of a GPU."""
+
+import os
+
+os.environ |= {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1"}
+
+import deepspeed
+
+deepspeed.ops.__compatible_ops__ = {"deepspeed_shm_comm": False}  # its extension for shared memory would be compiled first
+deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, any CPU computes in it
+deepspeed.utils.logger.setLevel("ERROR")
+
+
+def let_trainers_take_cpus_for_gpus():
+    """``use_cpu`` would switch DeepSpeed off. Without it, each process believes that it is alone."""
+    import accelerate
+    import transformers
+
+    accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
+    transformers.training_args.is_torch_bf16_gpu_available = lambda: True
+
+
+def let_lightning_take_cpus_for_gpus():
+    """Returns its strategy for DeepSpeed."""
+    from lightning.pytorch.accelerators import CPUAccelerator
+    from lightning.pytorch.strategies import deepspeed as strategies
+
+    strategies.CUDAAccelerator = CPUAccelerator
+    return strategies.DeepSpeedStrategy
