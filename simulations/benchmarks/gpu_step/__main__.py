@@ -6,6 +6,7 @@
     python -m simulations.benchmarks.gpu_step memory --gpus 1      the peak above DDP's, for Llama-1B
     python -m simulations.benchmarks.gpu_step reserved             reserved memory and communicators, beside torch's
     python -m simulations.benchmarks.gpu_step full-shard           quantized beside torch, for Llama-8B and 70B over all hosts
+    python -m simulations.benchmarks.gpu_step zero                 quantized beside DeepSpeed, which must be on PYTHONPATH
     python -m simulations.benchmarks.gpu_step rounds               co2 and gossip for Llama-8B, at 10 Gbit/s
     python -m simulations.benchmarks.gpu_step pcie                 one host without NVLink, for Llama-1B
     python -m simulations.benchmarks.gpu_step models               quantized beside torch, for eight models in six clusters
@@ -40,7 +41,7 @@ from simulations.shared.architectures import ARCHITECTURES
 from simulations.shared.places import RESULTS, ROOT
 from tests.history import HistoryError, extract
 
-TABLES = ("times", "counts", "memory", "reserved", "full-shard", "rounds", "pcie", "models", "optimizers")
+TABLES = ("times", "counts", "memory", "reserved", "full-shard", "zero", "rounds", "pcie", "models", "optimizers")
 PICTURE = RESULTS / "gpu_step.png"
 TIMED = [("llama-1b", False), ("llama-8b", True)]
 COUNTED = [("llama-1b", False), ("llama-8b", False), ("llama-8b", True), ("moe", False), ("moe", True), ("lora", False)]
@@ -83,12 +84,14 @@ def new_parser() -> argparse.ArgumentParser:
     add("--without-torch", action="store_true", help="leaves plain DDP and the bf16 hook out of that table")
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
     add("--full-shard", action="store_true", help="shards it over all hosts")
+    add("--zero", type=int, choices=(1, 2, 3), help="shards it by this stage of DeepSpeed's ZeRO; default for the table: 2 and 3")
+    add("--zero-set", dest="zero_settings", default=[], help="settings of DeepSpeed's zero_optimization", **settings)
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
     add("--sanitize", action="store_true", help="looks for races between the streams of a single case")
     add(
         "--strategy",
         help=f"a strategy's name, {TORCH} for torch alone in bf16, or {PLAIN_DDP}; default: econtrol, but quantized for "
-        "models and full-shard",
+        "models, full-shard and zero",
     )
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
@@ -116,8 +119,9 @@ def new_parser() -> argparse.ArgumentParser:
 def case_of(options: argparse.Namespace, model: str, sharded: bool, hosts: int) -> Case:
     given = {field.name: getattr(options, field.name, None) for field in fields(Case)}
     given |= {"settings": dict(options.settings), "optimizer_settings": dict(options.optimizer_settings)}
+    given |= {"zero_settings": dict(options.zero_settings), "full_shard": options.full_shard or bool(options.zero)}
     given["card"] = options.card or Case.card
-    given["strategy"] = options.strategy or ("quantized" if options.what in ("models", "full-shard") else Case.strategy)
+    given["strategy"] = options.strategy or ("quantized" if options.what in ("models", "full-shard", "zero") else Case.strategy)
     if sharded and options.what not in MODELS:  # these are for a table's whole models
         given |= {"bucket_cap_mb": None, "product_builds_ddp": False}
     return Case(**(given | {"model": model, "sharded": sharded, "hosts": hosts}))
@@ -139,9 +143,8 @@ def warn_unless_steady(name: str, result: Result) -> None:
 def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
     if options.what in MODELS:
         for hosts in options.hosts or [2]:
-            result = measured(
-                case_of(options, options.what, options.sharded or options.full_shard, hosts), options.links, checkout
-            )
+            is_sharded = options.sharded or options.full_shard or bool(options.zero)
+            result = measured(case_of(options, options.what, is_sharded, hosts), options.links, checkout)
             yield from tables.summary(result)
             yield from tables.explanation(result) if options.explain else ()
             if options.sanitize:
@@ -162,6 +165,11 @@ def output(options: argparse.Namespace, checkout: Path) -> Iterator[str]:
         clusters = [(model, hosts) for model, usual in OVER_ALL_HOSTS.items() for hosts in options.hosts or [usual]]
         cases = [replace(case_of(options, model, True, hosts), full_shard=True) for model, hosts in clusters]
         yield tables.full_shard_table([beside_torchs_full_shard(case, options.links, checkout) for case in cases])
+    if options.what == "zero":
+        clusters = [case_of(options, "llama-8b", True, hosts) for hosts in options.hosts or [2]]
+        stages = [options.zero] if options.zero else [2, 3]
+        cases = [replace(case, full_shard=True, zero=stage) for case in clusters for stage in stages]
+        yield tables.zero_table([beside_torch(case, options.links, checkout) for case in cases])
     if options.what == "rounds":
         rows = [
             in_rounds(case_of(options, "llama-8b", sharded, 1), options.hosts or [2, 8], checkout) for sharded in (False, True)
@@ -203,6 +211,10 @@ def with_baselines(case: Case, links: Iterable[int], checkout: Path) -> tuple[Re
     ours = measured(case, links, checkout)
     by_torch = measured(torch_alone(case), links, checkout)
     return ours, by_torch, None if case.sharded else measured(replace(by_torch.case, strategy=PLAIN_DDP), links, checkout)
+
+
+def beside_torch(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result]:
+    return measured(case, links, checkout), measured(torch_alone(case), links, checkout)
 
 
 def beside_torchs_full_shard(case: Case, links: Iterable[int], checkout: Path) -> tuple[Result, Result, Result]:

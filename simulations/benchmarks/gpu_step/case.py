@@ -43,6 +43,8 @@ class Case:
         kernels: whether the host has Triton, so that the product codes tiles with its fused kernels.
         card: the GPU, by its name in ``CARDS``.
         pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for the card's own.
+        zero: the stage of ZeRO, if DeepSpeed makes the full shard in place of FSDP. ``TORCH`` then stands for DeepSpeed alone.
+        zero_settings: further ones for DeepSpeed's ``zero_optimization``.
     """
 
     model: str | Shapes = "tiny"
@@ -66,6 +68,8 @@ class Case:
     card: str = "H100"
     kernels: bool = False
     full_shard: bool = False
+    zero: int | None = None
+    zero_settings: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
@@ -83,6 +87,8 @@ class Case:
             raise ValueError(f"{self.model} has no blocks to shard: leave it whole, or take a model like llama-1b")
         if self.full_shard and not self.sharded:
             raise ValueError("a full shard is sharded: set sharded too")
+        if self.zero is not None and not (self.full_shard and self.optimizer == "adamw" and not self.scaler):
+            raise ValueError("ZeRO is modelled as a full shard, with AdamW and without a GradScaler")
         if self.strategy == TORCH_IN_HOSTS and not (self.full_shard and self.hosts > 1 and self.gpus > 1):
             raise ValueError(f"{TORCH_IN_HOSTS} needs a full shard, and several hosts of several GPUs: take {TORCH}")
         if self.strategy == PLAIN_DDP and self.sharded:

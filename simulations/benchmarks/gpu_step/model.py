@@ -86,6 +86,9 @@ class Embedding(_Timed, nn.Embedding):
     def __init__(self, vocabulary: int, width: int) -> None:
         nn.Module.__init__(self)
         self.num_embeddings, self.embedding_dim, self.sparse = vocabulary, width, False
+        self.padding_idx = self.max_norm = None
+        self.norm_type = 2.0
+        self.scale_grad_by_freq = False
         self.begin((vocabulary, width), used_share=0.0)
 
 

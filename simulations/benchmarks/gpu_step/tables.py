@@ -13,6 +13,8 @@ MOST_ROWS = 25
 
 
 def name_of(case: Case) -> str:
+    if case.zero:
+        return f"{case.model}, ZeRO-{case.zero}"
     if case.full_shard:
         return f"{case.model}, full shard"
     return f"{case.model}, {'hybrid shard' if case.sharded else 'whole'}"
@@ -44,6 +46,23 @@ def full_shard_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
             line = [ours.case.model, _gpus(ours.case), str(link), *(f"{number:.2f}" for number in seconds)]
             line += [f"{_bits(ours):.2f} ({_bits(by_torch):.1f})", f"{ours.counts.launches['exchange']:,}"]
             lines.append([*line, f"{reserved[0]:.1f} ({reserved[1]:.1f})", f"{copy_bytes / 1e9:.1f}"])
+    return markdown(heads, lines)
+
+
+def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
+    """Each row has the results of a strategy, and of DeepSpeed alone. Its figures stand in brackets."""
+    heads = ["model", "GPUs", "Gbit/s", "modelled step, s", "bits for each parameter", "launches beside the model's", "reserved GB"]
+    lines = []
+    for results in rows:
+        case = results[0].case
+        for link in results[0].times:
+            cells = [
+                [f"{each.times[link].step_seconds:.2f}" for each in results],
+                [f"{_bits(each):.1f}" for each in results],
+                [f"{each.counts.launches.total() - each.counts.launches['model']:,}" for each in results],
+                [f"{each.memory.reserved[link].total() / 1e9:.1f}" for each in results],
+            ]
+            lines.append([name_of(case), _gpus(case), str(link), *(f"{ours} ({theirs})" for ours, theirs in cells)])
     return markdown(heads, lines)
 
 

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 import disttrain
 from disttrain.optim import build_param_groups, optimizers
-from simulations.benchmarks.gpu_step import model as stand_in
+from simulations.benchmarks.gpu_step import model as stand_in, with_deepspeed
 from simulations.benchmarks.gpu_step.cards import CARDS, scale_the_costs
 from simulations.benchmarks.gpu_step.case import TORCH, TORCH_IN_HOSTS, TORCHS_MUON, Case
 from simulations.benchmarks.gpu_step.machine import install
@@ -77,6 +77,8 @@ def train(case: Case) -> tuple[Trace, float]:
     """Returns the trace, and the number of trained parameters that the GPU holds."""
     scale_the_costs(CARDS[case.card])
     all_send_by_gloo = find_spec("disttrain.worlds.host_world") is not None
+    if case.zero:
+        with_deepspeed.import_deepspeed()
     install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus, has_triton=case.kernels))
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
@@ -84,15 +86,22 @@ def train(case: Case) -> tuple[Trace, float]:
     RECORDER.is_delayed = case.is_delayed
     for step in range(case.num_steps):
         RECORDER.begin_step(step)
-        _step(case, model, optimizer, scaler)
+        if case.zero:
+            with_deepspeed.step(case, model)
+        else:
+            _step(case, model, optimizer, scaler)
         await_idle_threads()
     _check_the_last_step(case)
-    trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
+    trained = sum(getattr(each, "ds_numel", each.numel()) for each in model.parameters() if each.requires_grad)
     return RECORDER.snapshot(), trained / case.num_shards
 
 
 def _prepare(case: Case, scaler: torch.amp.GradScaler) -> tuple[nn.Module, Optimizer]:
     module = stand_in.build(case.shapes, case.micro_batches, case.num_shards)
+    if case.zero:
+        engine = with_deepspeed.engine_for(module, case)
+        _drop_the_whole_weights()
+        return engine, engine.optimizer
     if case.sharded:
         _shard(module, case)
         _drop_the_whole_weights()

@@ -153,6 +153,8 @@ def _role(code: CodeType) -> tuple[str, str]:
         file = path.relative_to(TORCH).as_posix()
         roles = {("optim/optimizer.py", "wrapper"): "optimizer", ("autograd/graph.py", "_engine_run_backward"): "autograd"}
         return "torch" if file.startswith(TORCHS_OWN) else roles.get((file, code.co_name), ""), ""
+    if "deepspeed" in path.parts:  # it stands where torch's FSDP does
+        return "torch", ""
     return "model" if path == Path(__file__).parents[1] / "model.py" else "", ""
 
 
