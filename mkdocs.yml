@@ -49,6 +49,7 @@ nav:
       - docs/own_loop.md
       - docs/gpus.md
       - Shard a large model: docs/sharding.md
+      - DeepSpeed: docs/deepspeed.md
       - docs/strategies.md
       - docs/compare.md
   - Run:

@@ -31,7 +31,8 @@ NOTES = """
 - **Optimizers:** [any of them](strategies.md#optimizers).
 - **Sharded:** [`training.sharding=fsdp`](sharding.md), with every optimizer. A sharded Trainer needs `join=`
   for rounds and gossip.
-- **DeepSpeed and FSDP1** are refused: take [FSDP2's settings for your stage](sharding.md#from-deepspeed-or-fsdp1).
+- **[DeepSpeed](deepspeed.md)** takes the strategies that average gradients in every step, without a delay.
+- **FSDP1** is refused: [switch to FSDP2](sharding.md#from-deepspeed-or-fsdp1).
 - **`auto`** is `thin_link` with rounds that fit the link. If the link carries about 2 bits for each parameter and step, or more,
   it averages gradients instead, except in elastic runs and [a few other cases](strategies.md#let-auto-choose).
 - **Federated algorithms** are not strategies. They run [from a config](federated.md) or

@@ -96,12 +96,11 @@ def test_a_trainer_that_trains_already(tmp_path):
         disttrain.attach(each)
 
 
-@pytest.mark.parametrize("engine", ["is_deepspeed_enabled", "is_fsdp_enabled"])
-def test_a_trainer_that_shards(tmp_path, engine):
+def test_a_trainer_that_shards(tmp_path):
     quiet()
     each = trainer(tmp_path)
-    setattr(each, engine, True)
-    with pytest.raises(UserError, match=r"docs/sharding\.md#from-deepspeed-or-fsdp1"):
+    each.is_fsdp_enabled = True
+    with pytest.raises(UserError, match=r"`fsdp_version: 2`.*docs/sharding\.md#from-deepspeed-or-fsdp1"):
         disttrain.attach(each)
 
 

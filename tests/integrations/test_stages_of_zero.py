@@ -1,4 +1,4 @@
-"""The manual's table for those who come from DeepSpeed or FSDP1. Its cells are read from the page, and run on two hosts."""
+"""The manual's table for those who come from FSDP1. Its cells are read from the page, and run on two hosts."""
 
 import os
 import re
@@ -14,9 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import disttrain
 from disttrain.core.dtensors import is_sharded, shard_of
-from disttrain.core.errors import UserError
 from disttrain.integrations.unwrapping import SHARDED
-from tests.fake_nccl import gpus_with_nccl
 from tests.integrations.hosts import llama, quiet, rank, tokens
 from tests.integrations.sharded_trainers import digest, let_accelerate_shard_on_cpus
 from tests.integrations.trainers import trainer
@@ -34,10 +32,6 @@ class Row(NamedTuple):
     loop: str
     accelerate: str
     trainer: str
-
-    @property
-    def strategy(self):
-        return "ddp" if self.divided_among == "all processes" else "quantized"
 
 
 def section():
@@ -60,11 +54,10 @@ def item_with(words):
 ROWS = [Row(*line.strip("| ").split(" | ")) for line in section().splitlines() if line.startswith("|")][2:]
 
 
-def test_the_table_has_every_stage_and_every_strategy_of_fsdp1():
+def test_the_table_has_every_strategy_of_fsdp1():
     from torch.distributed.fsdp import ShardingStrategy
 
     assert sorted(name for row in ROWS for name in code_in(row.name)) == sorted(ShardingStrategy.__members__)
-    assert [stage for row in ROWS for stage in re.findall(r"\b\d\b", row.name)] == list("0123")
 
 
 # --- the three ways to train, each with a row's cell -------------------------------------------------------------------------
@@ -82,7 +75,7 @@ def in_a_loop(model, row, folder):
             fully_shard(part, **settings)
     else:
         model = DistributedDataParallel(model)
-    train(model, torch.optim.AdamW(model.parameters()), row.strategy, torch.Tensor.backward)
+    train(model, torch.optim.AdamW(model.parameters()), "quantized", torch.Tensor.backward)
 
 
 def with_accelerate(model, row, folder):
@@ -92,7 +85,7 @@ def with_accelerate(model, row, folder):
     let_accelerate_shard_on_cpus()
     accelerator = Accelerator()
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
-    train(model, optimizer, row.strategy, accelerator.backward)
+    train(model, optimizer, "quantized", accelerator.backward)
 
 
 def accelerates_config(row):
@@ -122,7 +115,7 @@ def with_a_trainer(model, row, folder):
     let_accelerate_shard_on_cpus()
     settings = eval(f"dict({code_in(row.trainer)[0]})")
     each = trainer(folder, STEPS, parts={"model": model}, save_strategy="no", **settings)
-    disttrain.attach(each, strategy=row.strategy)
+    disttrain.attach(each, strategy="quantized")
     each.train()
 
 
@@ -161,6 +154,8 @@ def observed(way, row, folder):
 def cases():
     for way in (in_a_loop, with_accelerate, with_a_trainer):
         for row in ROWS:
+            if way is with_a_trainer and not code_in(row.trainer):
+                continue
             name = code_in(row.name)[0]
             is_cheap = way is in_a_loop and name == "HYBRID_SHARD"
             yield pytest.param(way, row, id=f"{name}-{way.__name__}", marks=() if is_cheap else pytest.mark.slow)
@@ -173,22 +168,3 @@ def test_a_rows_settings_divide_and_gather_as_it_says(launched, tmp_path, way, r
     assert set.union(*is_freed) == {row.gathered_again == "yes"}
     assert len(set(digests)) == 1
     assert digests[0] != digest(llama())
-
-
-def offloading(setting):
-    from torch.distributed import fsdp
-    from torch.distributed.device_mesh import init_device_mesh
-
-    with gpus_with_nccl():
-        dist.init_process_group("cpu:gloo,cuda:nccl")
-        settings = eval(f"dict({setting})", {"CPUOffloadPolicy": fsdp.CPUOffloadPolicy})
-        model = fsdp.fully_shard(torch.nn.Linear(4, 4), mesh=init_device_mesh("cuda", (2,)), **settings)
-        with pytest.raises(UserError) as refusal:
-            disttrain.attach(model, torch.optim.AdamW(model.parameters()), "ddp")
-    return str(refusal.value)
-
-
-@pytest.mark.slow
-def test_offloading_from_a_gpu_is_refused(launched):
-    setting = code_in(item_with("Offloading has no row"))[-1]
-    assert all("leave out FSDP's offload_policy" in each for each in launched(2, offloading, setting))

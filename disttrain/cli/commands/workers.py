@@ -87,12 +87,12 @@ def train(
 def attach(
     *command: Annotated[str, Parameter(name="[a.b=c ...] COMMAND ...")], join: str | None = None, name: str | None = None
 ) -> int:
-    """Run a command as it is, and give a strategy to its Trainer, or to its models in torch's DDP or FSDP2.
+    """Run a command as it is, and give a strategy to its Trainer, or to its models in DDP, FSDP2 or DeepSpeed.
 
     The command is a launcher such as torchrun, a program such as trl or llamafactory-cli, a .py file, or -m MODULE. Before it
     come settings of the sections strategy and optimizer, and variables such as NNODES=2. A Trainer of transformers, TRL or
     Lightning takes any strategy, by default auto. Any other loop takes those that average gradients in every step, by default
-    quantized, and keeps its optimizer.
+    quantized, and keeps its optimizer. So does a Trainer with DeepSpeed.
 
     The run ends with its bytes beside those of the program's own exchange. The exit code is the command's.
 
@@ -111,7 +111,7 @@ def attach(
 def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool = False) -> int:
     """Time some dozen steps of a command, end it, and say whether the network is its problem, and what fewer bits would gain.
 
-    The command is the one with which you train, on every host. Its model must be in torch's DDP or FSDP2, also through
+    The command is the one with which you train, on every host. Its model must be in DDP, FSDP2 or DeepSpeed, also through
     Accelerate, Fabric or a Trainer. Its steps are true training steps. Afterwards the files that it has written are removed,
     and those that it has changed or deleted are put back. Uploads cannot be undone, so switch them off. It needs Linux 5.5 or
     later. The command's own output goes to stderr.

@@ -38,7 +38,7 @@ def parts_of(trainer: Any) -> TrainerParts:
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         raise UserError(
             'federate() shards the model itself: remove fsdp or deepspeed, and give overrides=["training.sharding=fsdp"]. '
-            "Each site then has stage 3 of docs/sharding.md#from-deepspeed-or-fsdp1"
+            "Each site then has FULL_SHARD of docs/sharding.md#from-deepspeed-or-fsdp1"
         )
     if trainer.train_dataset is None or isinstance(trainer.eval_dataset, dict):
         raise UserError("federate() needs a Trainer with a train_dataset, and with one eval_dataset at most")

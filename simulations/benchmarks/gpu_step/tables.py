@@ -51,7 +51,15 @@ def full_shard_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
 
 def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
     """Each row has the results of a strategy, and of DeepSpeed alone. Its figures stand in brackets."""
-    heads = ["model", "GPUs", "Gbit/s", "modelled step, s", "bits for each parameter", "launches beside the model's", "reserved GB"]
+    heads = [
+        "model",
+        "GPUs",
+        "Gbit/s",
+        "modelled step, s",
+        "bits for each parameter",
+        "launches beside the model's",
+        "reserved GB",
+    ]
     lines = []
     for results in rows:
         case = results[0].case

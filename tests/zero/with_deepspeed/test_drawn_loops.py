@@ -4,10 +4,8 @@ import pytest
 import torch
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
-from disttrain.zero.support import OLDEST
 from tests.full_shard.loops import EXACT
 from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
-from tests.zero.with_deepspeed.on_cpus import deepspeed
 
 STEPS = 4
 TOLERANCES = {"fp32": 1e-4, "fp16": 4e-3, "bf16": 3e-2}
