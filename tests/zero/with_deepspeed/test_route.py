@@ -232,7 +232,7 @@ def refusals(world):
     for words, arguments in mistakes.items():
         with pytest.raises(UserError, match=words):
             disttrain.attach(engine, **arguments)
-    with pytest.raises(UserError, match="give attach.. that engine"):
+    with pytest.raises(UserError, match=r"give attach\(\) that engine"):
         disttrain.attach(torch.nn.Sequential(engine), engine.basic_optimizer, **QUANTIZED)
     handle = disttrain.attach(engine, engine.optimizer, **QUANTIZED)
     with pytest.raises(UserError, match="has a strategy already"):
