@@ -30,7 +30,7 @@ NOTES = """
 - **float16:** every strategy takes a GradScaler, except under FSDP.
 - **Optimizers:** [any of them](strategies.md#optimizers).
 - **Sharded:** [`training.sharding=fsdp`](sharding.md), with every optimizer. A sharded Trainer needs `join=`
-  for rounds and gossip.
+  for rounds and gossip. [A full shard](sharding.md#a-full-shard) takes the strategies that average gradients, without a delay.
 - **[DeepSpeed](deepspeed.md)** takes the strategies that average gradients in every step, without a delay.
 - **FSDP1** is refused: [switch to FSDP2](sharding.md#from-deepspeed-or-fsdp1).
 - **`auto`** is `thin_link` with rounds that fit the link. If the link carries about 2 bits for each parameter and step, or more,
