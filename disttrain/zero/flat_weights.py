@@ -23,7 +23,7 @@ from disttrain.strategies.full_shard.weights import send_differences_, send_exac
 from disttrain.strategies.full_shard.writes import Checksums
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.flat_groups import FlatGroup
-from disttrain.zero.meeting import Meetings
+from disttrain.zero.meeting import StoreMeetings
 from disttrain.zero.support import library
 
 ALONE = (
@@ -45,7 +45,7 @@ class FlatWeights:
         prove_all_gather(exchange, groups[0].own, self._by_deepspeed, library())
         self._parameters = [parameter for group in groups for parameter in group.pieces]
         self._checksums = Checksums(self._vectors)
-        self._meetings = Meetings(exchange.world)
+        self._meetings = StoreMeetings(exchange.world)
         self._steps = 0
         self._is_settled = True  # equal in all processes, as the next one is
         self._begins_anew = True  # as a resumed run does, whose first step sends all weights exactly

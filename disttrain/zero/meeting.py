@@ -13,7 +13,7 @@ PATIENCE_SECONDS = 10.0
 POLL_SECONDS = 0.005
 
 
-class Meetings:
+class StoreMeetings:
     """All processes of the ``world`` must build it together. After each failure, a process waits half as long as before."""
 
     def __init__(self, world: World) -> None:

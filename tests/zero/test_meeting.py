@@ -4,12 +4,12 @@ from unittest.mock import patch
 import torch.distributed as dist
 
 from disttrain.zero import meeting
-from disttrain.zero.meeting import Meetings
+from disttrain.zero.meeting import StoreMeetings
 
 
 def alone_and_then_together(world):
     with patch.object(meeting, "PATIENCE_SECONDS", 0.01):
-        meetings = Meetings(world)
+        meetings = StoreMeetings(world)
         alone = [meetings.all_turn_up(7)] if world.rank == 1 else []
     dist.barrier()
     meetings._patience = 20.0
@@ -22,7 +22,7 @@ def test_a_process_that_was_alone_can_meet_the_others_later(workers):
 
 def at_the_deadline(world):
     """The last process comes about when the others give up."""
-    meetings = Meetings(world)
+    meetings = StoreMeetings(world)
     verdicts = []
     for occasion in range(40):
         meetings._patience = 0.01
@@ -39,7 +39,7 @@ def test_all_processes_come_to_the_same_verdict(workers):
 
 def always_alone(world):
     with patch.object(meeting, "PATIENCE_SECONDS", 0.5), patch.object(meeting, "time", wraps=time) as clock:
-        meetings = Meetings(world)
+        meetings = StoreMeetings(world)
         assert not any(meetings.all_turn_up(occasion) for occasion in range(30 * world.rank))
     return clock.sleep.call_count * meeting.POLL_SECONDS
 

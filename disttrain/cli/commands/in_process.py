@@ -36,6 +36,7 @@ def plan(
     speeds: str | None = None,
     memory: str | None = None,
     devices: int | None = None,
+    zero: Annotated[int | None, Parameter(validator=Number(gte=1, lte=3))] = None,
 ) -> None:
     """Say which strategy suits a link, what it costs in time, bytes and memory, and whether it beats one machine. Does not train.
 
@@ -51,13 +52,16 @@ def plan(
         memory: The memory of a worker's GPU, such as 24GB, to be told whether the run fits. With launch.device=cpu, its host's.
         devices: The GPUs of each host; --workers, --link and --speeds then describe hosts. Without it, --workers counts GPUs:
             those of a single host under training.sharding=fsdp, and hosts of strategy.group_size if that is set.
+        zero: Plans for a program that trains under this stage of DeepSpeed's ZeRO. It needs --devices.
     """
     preload("disttrain.tools.planning")
     from disttrain.tools.planning.command import load_config_or_model, plan
 
+    if zero is not None:
+        overrides = (*overrides, "training.sharding=full")
     with refusing_other_tools_files("plan", path):
         loaded = load_config_or_model(path, overrides, step_time)
-    plan(loaded, workers, link, latency, step_time, speeds, memory, devices)
+    plan(loaded, workers, link, latency, step_time, speeds, memory, devices, zero)
 
 
 def compare(

@@ -32,7 +32,7 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.strategies.thin_link.config import ThinLinkConfig
 from disttrain.strategies.thin_link.defaults import has_adapters
 from disttrain.tasks.models.four_bits import num_parameters
-from disttrain.tools.planning import advice as many_sites, full_shard
+from disttrain.tools.planning import advice as many_sites, full_shard, zero
 from disttrain.tools.planning.advice import bucket_advice
 from disttrain.tools.planning.choice import (
     ALONE,
@@ -114,13 +114,17 @@ def plan(
     speeds: str | None = None,
     memory: str | None = None,
     devices: int | None = None,
+    zero_stage: int | None = None,
 ) -> None:
+    """With a ``zero_stage``, the config must have ``training.sharding=full``."""
     display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
     if getattr(strategy, "inner", None) == "fsdp" and num_workers > 1:
         raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
     is_grouped = devices is None and not loaded.config.is_sharded
     num_workers, devices = workers_and_devices(loaded.config, num_workers, devices)
+    if zero_stage is not None and num_workers == 1:
+        raise UserError("on one host, DeepSpeed keeps its own collectives: give --workers HOSTS and --devices, as in --devices 8")
     members = devices if is_grouped else 1
     links, origin = link_of(strategy, bandwidth, latency, _listed(bandwidth, num_workers, members))
     relative = [1.0] * num_workers
@@ -145,7 +149,7 @@ def plan(
         "budget": budget_text(situation.link.bits_per_second, situation.compute_seconds, subject.layout.numel),
     })  # fmt: skip
     if config.training.sharding == "full" and num_workers > 1:
-        _plan_a_full_shard(display, loaded, situation, subject, capacity)
+        _plan_a_full_shard(display, loaded, situation, subject, capacity, zero_stage)
         return
     among, own = compared(config, situation, subject.frozen_bytes)
     rows = [
@@ -161,14 +165,25 @@ def plan(
 
 
 def _plan_a_full_shard(
-    display: Display, loaded: LoadedConfig, situation: ForecastInputs, subject: PlannedModel, capacity: int | None
+    display: Display,
+    loaded: LoadedConfig,
+    situation: ForecastInputs,
+    subject: PlannedModel,
+    capacity: int | None,
+    zero_stage: int | None,
 ) -> None:
-    rows = full_shard.forecasts_of_a_full_shard(loaded.config.strategy, situation, subject.frozen_bytes)
-    needs = [full_shard.memory_under_a_full_shard(subject.memory, situation, each.strategy) for each in rows]
+    if zero_stage is None:
+        rows = full_shard.forecasts_of_a_full_shard(loaded.config.strategy, situation, subject.frozen_bytes)
+        needs = [full_shard.memory_under_a_full_shard(subject.memory, situation, each.strategy) for each in rows]
+        library = {"fsdp": full_shard.ALL_ROWS}
+    else:
+        rows = zero.forecasts_of_zero(zero_stage, loaded.config.strategy, situation, subject.frozen_bytes)
+        needs = [zero.memory_under_zero(zero_stage, subject.memory, situation, each.strategy) for each in rows]
+        library = {"zero": zero.ALL_ROWS.format(stage=zero_stage)}
     display.table(COLUMNS, [row(each, memory.total, in_full=True) for each, memory in zip(rows, needs, strict=True)])
     fitting = [each for each, memory in zip(rows, needs, strict=True) if capacity is None or memory.with_reserve <= capacity]
     best = full_shard.best_of(fitting or rows)
-    display.announce({"coding": _coding_line(situation), "fsdp": full_shard.ALL_ROWS, "learns": LEARNS, "take": _settings(best)})
+    display.announce({"coding": _coding_line(situation), **library, "learns": LEARNS, "take": _settings(best)})
     named = named_strategy(loaded)
     taken = next((each for each in rows if named is not None and each.strategy == named), best)
     num_hosts = len(situation.workers)

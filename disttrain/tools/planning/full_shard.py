@@ -51,6 +51,13 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
     else:
         sent = situation.passes * (2 * weights + gradients)
         seconds = situation.passes * _seconds_of_a_pass(situation, weights, weights + gradients)
+    return with_seconds(config, situation, seconds, sent, coding)
+
+
+def with_seconds(
+    config: InGroupsConfig, situation: ForecastInputs, seconds: float, sent: float, coding: float | None
+) -> Forecast:
+    """Completes the forecast of a step that takes ``seconds`` without ``coding``."""
     seconds += coding or 0.0
     share = share_of_gradients(config.model_copy(update={"weight_bits": type(config)().weight_bits}))
     is_measured = share is not None and config.weight_bits != 2
