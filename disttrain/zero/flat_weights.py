@@ -20,7 +20,7 @@ from disttrain.driver.full_shard.proof import prove_all_gather
 from disttrain.driver.gain import OwnExchange
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import send_differences_, send_exactly_
-from disttrain.strategies.full_shard.writes import Checksums
+from disttrain.strategies.full_shard.writes import WriteWatch
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.flat_groups import FlatGroup
 from disttrain.zero.meeting import StoreMeetings
@@ -44,7 +44,7 @@ class FlatWeights:
         self._own = own
         prove_all_gather(exchange, groups[0].own, self._by_deepspeed, library())
         self._parameters = [parameter for group in groups for parameter in group.pieces]
-        self._checksums = Checksums(self._vectors)
+        self._writes = WriteWatch(self._vectors)
         self._meetings = StoreMeetings(exchange.world)
         self._steps = 0
         self._is_settled = True  # equal in all processes, as the next one is
@@ -83,8 +83,8 @@ class FlatWeights:
 
     def _written_anywhere(self) -> list[Tensor]:
         """Returns the parameters that anything else has written since the last step, in any process. It waits for a GPU."""
-        self._checksums.compare()
-        flags = self._exchange.hosts.largest(self._checksums.have_changed.to("cpu", torch.uint8)).tolist()
+        self._writes.compare()
+        flags = self._exchange.hosts.largest(self._writes.have_changed.to("cpu", torch.uint8)).tolist()
         if any(flags):
             self._exchange.tell_once(WRITTEN)
         return [parameter for parameter, flag in zip(self._parameters, flags, strict=True) if flag]
@@ -95,8 +95,8 @@ class FlatWeights:
         self._begins_anew = False
         self._own.num_bytes += sum(ring_bytes("all_gather", each.buffer.nbytes, each.buffer.is_cuda) for each in self._groups)
         if self._exchange.of_weights is not None:
-            self._checksums.note()
-            self._checksums.have_changed.zero_()
+            self._writes.note()
+            self._writes.have_changed.zero_()
 
     def _gather_exactly(self) -> None:
         hosts = self._exchange.hosts
@@ -134,15 +134,15 @@ class FlatWeights:
         """Gives the model the weights that it would have under DeepSpeed alone. All processes must call it."""
         if self._is_settled:
             return
-        self._checksums.compare()
-        pairs = zip(self._vectors(), self._checksums.have_changed.tolist(), strict=True)
+        self._writes.compare()
+        pairs = zip(self._vectors(), self._writes.have_changed.tolist(), strict=True)
         written = [(vector, vector.to("cpu", copy=True)) for vector, has_changed in pairs if has_changed]
         for group, master in zip(self._groups, self._optimizer.single_partition_of_fp32_groups, strict=True):
             group.own.copy_(master.detach())
         self._gather_exactly()
         for vector, values in written:  # what the program has written since the step stays
             vector.copy_(values)
-        self._checksums.note()
+        self._writes.note()
 
     def _save_16bit_model(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self.settle()
