@@ -70,8 +70,8 @@ class ZeroAccount:
             self._warn_of_what_passes_by()
 
     def _warn_of_what_passes_by(self) -> None:
-        """Goes by the step with the fewest such bytes, so that a save is no cause."""
-        passed_by, usual = min(self._first_steps)
+        """Goes by the step with the fewest bytes, so that a save is no cause. The first lacks what a loop does between steps."""
+        passed_by, usual = min(self._first_steps[1:])
         if passed_by > NOTICEABLE_SHARE * usual and logs_for_host(self._world):
             logger.warning(PASSES_BY.format(size=readable_bytes(passed_by), share=passed_by / usual, library=library()))
 

@@ -81,7 +81,7 @@ def is_a_known_version() -> bool:
 
 def trains(engine: Any) -> bool:
     """Returns False for an engine without an optimizer, such as that of a frozen reference."""
-    return hasattr(engine.optimizer, "step")
+    return engine.basic_optimizer is not None
 
 
 def refuse_other_strategies(config: StrategyConfig) -> None:

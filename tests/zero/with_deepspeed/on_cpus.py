@@ -26,4 +26,5 @@ def let_lightning_take_cpus_for_gpus():
     from lightning.pytorch.strategies import deepspeed as strategies
 
     strategies.CUDAAccelerator = CPUAccelerator
+    strategies._validate_device_index_selection = lambda _: None
     return strategies.DeepSpeedStrategy

@@ -19,7 +19,7 @@ from tests.sockets import bytes_sent_at_the_end
 from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, engine_of, logged, model_of
 from tests.zero.with_deepspeed.on_cpus import deepspeed
 
-WIDE = 513
+WIDE = 512
 
 
 def test_the_makefile_tests_the_versions_that_are_named():
