@@ -39,6 +39,15 @@ def own_row(parameters: Sequence[Any], device: torch.device) -> Tensor:
     return torch.cat([part.view(torch.uint8) for part in parts])
 
 
+def whole_parameters(parameters: Sequence[Any], buffer: Tensor) -> list[Tensor]:
+    """Returns the values of parameters. ``buffer [N, n]`` has the bytes of each process's row."""
+    wholes = []
+    for parameter, shards in zip(parameters, buffer.split([shard_bytes(each) for each in parameters], dim=1), strict=True):
+        padded = shards.reshape(-1).view(parameter.ds_tensor.dtype)
+        wholes.append(padded[: parameter.ds_numel].view(parameter.ds_shape))
+    return wholes
+
+
 def rows_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], hosts: HostGroups) -> list[Row]:
     """Describes the shards of each process that ``hosts.owners`` lists."""
     described = list(zip(names, parameters, map(shard_entries, parameters), dtypes, strict=True))

@@ -1,15 +1,17 @@
 """Replaces the all-gathers of ZeRO-3's passes by ones from the host's copy, and tells that copy what happens to the weights.
 
-The copy has fixed blocks, and the first gather of a forward pass brings all of them up to date. DeepSpeed's buckets for
-prefetching would not do as blocks: they differ after a resume and after an evaluation, and the result would differ with them.
+The copy has fixed blocks, which a forward pass brings up to date in their order, one ahead of the block that it needs.
+DeepSpeed's buckets for prefetching would not do as blocks: they differ after a resume or an evaluation, and so would the result.
 
 Passes gather by ``all_gather_coalesced``. Saving, ``GatheredParameters`` and the small parameters that DeepSpeed keeps whole, its
 *persistent* ones, go through ``all_gather``, which stays DeepSpeed's and exact.
 
-On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that it waits only for its own weights, we
-have two streams: one refreshes the blocks, and one gathers from those that are ready.
+On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that a module waits only for its own
+weights, we have two other streams: one refreshes blocks, and one gathers. Gathered weights get their memory from the computing
+stream, which can reuse it at once.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -27,11 +29,13 @@ from disttrain.driver.gain import OwnExchange
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import send_exactly_
 from disttrain.zero.backend import ring_bytes
-from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries
+from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries, whole_parameters
 from disttrain.zero.support import library, trains
 
 BLOCK_ENTRIES = 2**28
-"""A block ends once its parameters have so many entries. The first modules compute while later blocks travel."""
+"""A block ends once its parameters have so many entries."""
+BLOCKS_AHEAD = 1
+"""So many blocks travel while the modules of an earlier one compute."""
 _GATHERED_INEXACTLY: set[int] = set()
 """The ``ds_id`` of each parameter whose last gather was from an inexact copy. One ``all_gather`` may be for several engines."""
 
@@ -63,19 +67,19 @@ class _CopiedParameters:
 class _Gathering:
     """Takes the place of DeepSpeed's handle of an all-gather. DeepSpeed waits for it once for each parameter."""
 
-    def __init__(self, parameters: Sequence[Any], wholes: Sequence[Tensor], wait: Callable[[], None]) -> None:
-        self._pending = list(zip(parameters, wholes, strict=True))
-        self._wait = wait
+    def __init__(self, parameters: Sequence[Any], take: Callable[[], list[Tensor]]) -> None:
+        self._parameters = parameters
+        self._take: Callable[[], list[Tensor]] | None = take
         for parameter in parameters:
             parameter.ds_status = type(parameter.ds_status).INFLIGHT
 
     def wait(self, handle_dependency: bool = True) -> None:
-        if self._pending:
-            self._wait()
-        for parameter, whole in self._pending:
+        if self._take is None:
+            return
+        for parameter, whole in zip(self._parameters, self._take(), strict=True):
             parameter.data = whole
             parameter.ds_status = type(parameter.ds_status).AVAILABLE
-        self._pending = []
+        self._take = None
 
 
 class Stage3Weights:
@@ -90,7 +94,8 @@ class Stage3Weights:
         self._refreshing = self._streams.Stream()
         self._gathering = self._streams.Stream()
         self._outermost: nn.Module | None = None  # the module whose forward pass runs now
-        self._is_checked = False  # whether the copy has been brought up to date in this pass
+        self._is_checked = False  # whether the processes have agreed in this pass on what the copy lacks
+        self._unrefreshed = deque[_CopiedParameters]()  # the blocks that have not got it yet
         parameters = list(engine.module.parameters())
         self._prove(parameters)
         self._blocks = _blocks_of(engine, exchange)
@@ -130,6 +135,8 @@ class Stage3Weights:
 
     def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         trained = [block.weights for block in self._blocks if block.is_trained]
+        while self._unrefreshed:  # otherwise the copy of an unused block would depend on what DeepSpeed has prefetched
+            self._refresh_the_next()
         self._wait_for_our_streams()
         for weights in trained:
             weights.before_step(range(len(weights.shards)))
@@ -149,45 +156,62 @@ class Stage3Weights:
         self._computing.wait_stream(self._refreshing)
         self._computing.wait_stream(self._gathering)
 
-    def _refresh(self) -> None:
+    def _check(self) -> None:
         """Waits until a pass gathers, because a process may make a pass alone with parameters that are whole already."""
-        exchange = self._exchange
-        device = exchange.world.device
         self._is_checked = True
         self._wait_for_our_streams()
         with self._streams.stream(self._computing):
             for block in self._blocks:
-                block.weights.allocate(device)
-            exchange.check(block.weights for block in self._blocks)
+                block.weights.allocate(self._exchange.world.device)
+            self._exchange.check(block.weights for block in self._blocks)
         self._refreshing.wait_stream(self._computing)
-        self._gathering.wait_stream(self._computing)
+        self._unrefreshed = deque(self._blocks)
+
+    def _refresh_up_to(self, block: _CopiedParameters) -> None:
+        """Refreshing all at once would delay the first gather, because nccl starts collectives in the order of their launches."""
+        may_stay = max(0, len(self._blocks) - self._blocks.index(block) - 1 - BLOCKS_AHEAD)
+        while len(self._unrefreshed) > may_stay:
+            self._refresh_the_next()
+
+    def _refresh_the_next(self) -> None:
+        block = self._unrefreshed.popleft()
         with self._streams.stream(self._refreshing):
-            for block in self._blocks:
-                exchange.refresh(block.weights, partial(own_row, block.parameters, device))
-                block.refreshed = self._refreshing.record_event()
+            self._exchange.refresh(block.weights, partial(own_row, block.parameters, self._exchange.world.device))
+        block.refreshed = self._refreshing.record_event()
 
     # --- gathering -----------------------------------------------------------------------------------------------------
 
     def _all_gather_coalesced(self, parameters: Iterable[Any], safe_mode: bool = False, quantize: bool = False) -> _Gathering:
         if not self._is_checked:
-            self._refresh()
+            self._check()
         ordered = sorted(parameters, key=lambda each: each.ds_id)  # DeepSpeed's order differs between processes
         copied = [each for each in ordered if each in self._block_of]
         others = [each for each in ordered if each not in self._block_of]
-        for block in {self._block_of[each] for each in copied}:
+        for block in dict.fromkeys(self._block_of[each] for each in copied):
+            self._refresh_up_to(block)
             self._gathering.wait_event(block.refreshed)
+        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._block_of[each].is_exact)
+        whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
+        self._own.num_bytes += ring_bytes("all_gather", whole_bytes, self._exchange.world.device.type == "cuda")
+        return _Gathering(copied + others, self._start_gathering(copied, others))
+
+    def _start_gathering(self, copied: list[Any], others: list[Any]) -> Callable[[], list[Tensor]]:
+        """Returns a function that returns the whole parameters. The ``others`` come from their owners."""
+        world = self._exchange.world
+        with self._streams.stream(self._computing):
+            buffer = torch.empty(world.size, sum(map(shard_bytes, copied + others)), dtype=torch.uint8, device=world.device)
+        self._gathering.wait_stream(self._computing)  # which may still use that memory
         with self._streams.stream(self._gathering):
             rows = [self._block_of[each].copy_of(each) for each in copied]
             if others:
                 rows.append(self._exact_rows(others))
-            wholes = self._gather_inside(copied + others, joined(rows))
-        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._block_of[each].is_exact)
-        whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
-        self._own.num_bytes += ring_bytes("all_gather", whole_bytes, wholes[0].is_cuda)
-        return _Gathering(copied + others, wholes, partial(self._wait_for, self._gathering.record_event()))
+            self._exchange.gather_inside_(buffer, joined(rows))
+        return partial(self._take, copied + others, buffer, self._gathering.record_event())
 
-    def _wait_for(self, event: Any) -> None:
-        self._streams.current_stream().wait_event(event)
+    def _take(self, parameters: Sequence[Any], buffer: Tensor, gathered: Any) -> list[Tensor]:
+        self._computing.wait_event(gathered)
+        with self._streams.stream(self._computing):
+            return whole_parameters(parameters, buffer)
 
     def _exact_rows(self, parameters: Sequence[Any]) -> Tensor:
         """Returns the bytes ``[H, n]`` of parameters that have no copy, from their owners."""
@@ -201,18 +225,6 @@ class Stage3Weights:
 
         rows: Tensor = hosts.across.run(send)
         return rows
-
-    def _gather_inside(self, parameters: Sequence[Any], rows: Tensor) -> list[Tensor]:
-        """Returns whole parameters. ``rows [H, n]`` has the bytes of the shards that this process handles."""
-        buffer = rows.new_empty(self._exchange.world.size, rows.shape[1])
-        self._exchange.gather_inside_(buffer, rows)
-        wholes = []
-        for parameter, shards in zip(parameters, buffer.split([shard_bytes(each) for each in parameters], dim=1), strict=True):
-            padded = shards.reshape(-1).view(parameter.ds_tensor.dtype)
-            wholes.append(padded[: parameter.ds_numel].view(parameter.ds_shape))
-            if padded.is_cuda:
-                padded.record_stream(self._computing)
-        return wholes
 
     # --- the proof -----------------------------------------------------------------------------------------------------
 
@@ -229,7 +241,7 @@ class Stage3Weights:
             self._prove_a_parameter(min(matrices, key=lambda each: each.ds_numel))
 
     def _prove_a_parameter(self, parameter: Any) -> None:
-        [ours] = self._gather_inside([parameter], self._exact_rows([parameter]))
+        [ours] = self._start_gathering([], [parameter])()
         parameter.all_gather_coalesced([parameter]).wait()
         is_equal = torch.equal(ours.flatten().view(torch.uint8), parameter.data.flatten().view(torch.uint8))
         parameter.partition()

@@ -59,7 +59,7 @@ def with_seconds(
 ) -> Forecast:
     """Completes the forecast of a step that takes ``seconds`` without ``coding``."""
     seconds += coding or 0.0
-    share = share_of_gradients(config.model_copy(update={"weight_bits": type(config)().weight_bits}))
+    share = share_of_gradients(config.model_copy(update={"weight_bits": QuantizedConfig().weight_bits}))
     is_measured = share is not None and config.weight_bits != 2
     worth = speedup_of_gradients(situation.speed, situation.compute_seconds / seconds, share or 0.0) if is_measured else None
     waiting = max(0.0, 1 - (situation.compute_seconds + (coding or 0.0)) / seconds)

@@ -51,15 +51,8 @@ def full_shard_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
 
 def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
     """Each row has the results of a strategy, and of DeepSpeed alone. Its figures stand in brackets."""
-    heads = [
-        "model",
-        "GPUs",
-        "Gbit/s",
-        "modelled step, s",
-        "bits for each parameter",
-        "launches beside the model's",
-        "reserved GB",
-    ]
+    heads = ["model", "GPUs", "Gbit/s", "modelled step, s", "bits for each parameter", "launches beside the model's"]
+    heads += ["allocated GB", "reserved GB"]
     lines = []
     for results in rows:
         case = results[0].case
@@ -68,6 +61,7 @@ def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
                 [f"{each.times[link].step_seconds:.2f}" for each in results],
                 [f"{_bits(each):.1f}" for each in results],
                 [f"{each.counts.launches.total() - each.counts.launches['model']:,}" for each in results],
+                [f"{each.memory.allocated / 1e9:.1f}" for each in results],
                 [f"{each.memory.reserved[link].total() / 1e9:.1f}" for each in results],
             ]
             lines.append([name_of(case), _gpus(case), str(link), *(f"{ours} ({theirs})" for ours, theirs in cells)])

@@ -5,6 +5,7 @@ import os
 os.environ |= {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1"}
 
 import deepspeed
+import torch
 
 deepspeed.ops.__compatible_ops__ = {"deepspeed_shm_comm": False}  # its extension for shared memory would be compiled first
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, any CPU computes in it
@@ -26,5 +27,5 @@ def let_lightning_take_cpus_for_gpus():
     from lightning.pytorch.strategies import deepspeed as strategies
 
     strategies.CUDAAccelerator = CPUAccelerator
-    strategies._validate_device_index_selection = lambda _: None
+    CPUAccelerator.get_parallel_devices = staticmethod(lambda number: [torch.device("cpu", each) for each in range(number)])
     return strategies.DeepSpeedStrategy

@@ -26,9 +26,10 @@ def small_blocks():
 
 
 def nobody_waits_for_a_gather():
+    from disttrain.zero.stage3_shards import whole_parameters
     from disttrain.zero.stage3_weights import Stage3Weights
 
-    Stage3Weights._wait_for = lambda *_: None
+    Stage3Weights._take = lambda _, parameters, buffer, gathered: whole_parameters(parameters, buffer)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (len(name) > 7)) for name in CASES])
