@@ -43,6 +43,8 @@ WAITING = 0.8
 class Runs(NamedTuple):
     network: Network
     folder: Path
+    program: Sequence[str] = (PROGRAM,)
+    short_steps: int = SHORT_STEPS
 
     def run(self, method: str, hosts: int = 2, link: str = FAST, **options: float) -> Measured:
         """Runs the program with these ``options``."""
@@ -51,7 +53,7 @@ class Runs(NamedTuple):
         path = self.folder / f"{' '.join([*settings, f'hosts={hosts}', link, *words])}.json"
         if not path.exists():
             attach = [sys.executable, "-m", "disttrain", "attach", *settings] if settings else []
-            measured = measure(self.network, hosts, link, [*attach, *torchrun(hosts), PROGRAM, *words])
+            measured = measure(self.network, hosts, link, [*attach, *torchrun(hosts), *self.program, *words])
             path.write_text(json.dumps(measured))
         return Measured(*json.loads(path.read_text()))
 
@@ -59,7 +61,7 @@ class Runs(NamedTuple):
         return fmean(printed(self.run(method, steps=steps, lr=lr, seed=seed), "loss") for seed in seeds)
 
     def timed(self, method: str, link: str, turn: int) -> Measured:
-        return self.run(method, link=link, steps=SHORT_STEPS, seed=turn)
+        return self.run(method, link=link, steps=self.short_steps, seed=turn)
 
 
 def printed(measured: Measured, name: str) -> float:
@@ -69,7 +71,7 @@ def printed(measured: Measured, name: str) -> float:
 
 def bits_of(runs: Runs, method: str, hosts: int) -> float:
     """Returns the bits that leave a host for each parameter and step."""
-    measured = runs.run(method, hosts, steps=SHORT_STEPS, rows=1)
+    measured = runs.run(method, hosts, steps=runs.short_steps, rows=1)
     return 8 * measured.step_bytes / printed(measured, "parameters")
 
 
