@@ -3,8 +3,8 @@
     sudo env PYTHONPATH=.venv-deepspeed/0.20.4 python -m simulations.benchmarks.full_shard.zero_link bits
     sudo env PYTHONPATH=.venv-deepspeed/0.20.4 python -m simulations.benchmarks.full_shard.zero_link time [--stages 2 3]
 
-Two emulated hosts of two processes run `deepspeed_program.py`, alone and under `disttrain attach`. The method is that of `link.py`.
-Alone, the stages differ only by rounding, so they share the search of rates and the losses.
+Two emulated hosts of two processes run `deepspeed_program.py`, alone and under `disttrain attach`. The method is that of
+`link.py`. Alone, the stages differ only by rounding, so they share the search of rates and the losses.
 
 Of ZeRO++, only the second partition of the weights (hpZ) runs on CPUs. Its quantizers are CUDA kernels. The whole of it is
 estimated by its bytes, as if quantizing took no time and did not change the loss.

@@ -56,10 +56,6 @@ def habits_of(stage):
     )
 
 
-def deepspeed_can(habits):
-    return True
-
-
 def three_ways(world, per_host, habits, compressing):
     connect(per_host)
     ends = []
@@ -107,4 +103,4 @@ def test_each_stage_ends_as_under_deepspeed_alone(workers, cluster, habits, way)
 @settings(max_examples=30, suppress_health_check=list(HealthCheck), phases=[Phase.generate])
 @given(data=st.data(), cluster=st.sampled_from([(2, 1), (3, 1), (2, 2)]), way=st.integers(0, 5))
 def test_so_does_a_drawn_loop(workers, stage, data, cluster, way):
-    check(workers, cluster, data.draw(habits_of(stage).filter(deepspeed_can)), way)
+    check(workers, cluster, data.draw(habits_of(stage)), way)
