@@ -9,7 +9,7 @@ import time
 from disttrain.worlds.process.key_value_stores import default_store
 from disttrain.worlds.world import World
 
-PATIENCE_SECONDS = 10.0
+FIRST_WAIT_SECONDS = 10.0
 POLL_SECONDS = 0.005
 
 
@@ -20,7 +20,7 @@ class StoreMeetings:
         self._name = world.exchange_metadata({"name": secrets.token_hex(8)})[0]["name"]  # the store may outlive a restart
         self._own = 1 << world.rank
         self._everybody = (1 << world.size) - 1
-        self._patience = PATIENCE_SECONDS
+        self._patience = FIRST_WAIT_SECONDS
 
     def all_turn_up(self, occasion: int) -> bool:
         """Waits for the others. If it returns True, it does so in all processes, and the ``occasion`` is used up."""
@@ -31,7 +31,7 @@ class StoreMeetings:
             time.sleep(POLL_SECONDS)
             present = int(default_store().get(key))
         have_met = self._mark(key, is_present=False) == self._everybody
-        self._patience = PATIENCE_SECONDS if have_met else self._patience / 2
+        self._patience = FIRST_WAIT_SECONDS if have_met else self._patience / 2
         return have_met
 
     def _mark(self, key: str, is_present: bool) -> int:

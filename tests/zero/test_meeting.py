@@ -8,7 +8,7 @@ from disttrain.zero.meeting import StoreMeetings
 
 
 def alone_and_then_together(world):
-    with patch.object(meeting, "PATIENCE_SECONDS", 0.01):
+    with patch.object(meeting, "FIRST_WAIT_SECONDS", 0.01):
         meetings = StoreMeetings(world)
         alone = [meetings.all_turn_up(7)] if world.rank == 1 else []
     dist.barrier()
@@ -38,7 +38,7 @@ def test_all_processes_come_to_the_same_verdict(workers):
 
 
 def always_alone(world):
-    with patch.object(meeting, "PATIENCE_SECONDS", 0.5), patch.object(meeting, "time", wraps=time) as clock:
+    with patch.object(meeting, "FIRST_WAIT_SECONDS", 0.5), patch.object(meeting, "time", wraps=time) as clock:
         meetings = StoreMeetings(world)
         assert not any(meetings.all_turn_up(occasion) for occasion in range(30 * world.rank))
     return clock.sleep.call_count * meeting.POLL_SECONDS

@@ -129,7 +129,7 @@ def test_a_write_reaches_the_copy_before_the_next_pass(workers):
 
 def state_dicts_of_stage_2(world):
     connect(2)
-    with patch.object(meeting, "PATIENCE_SECONDS", 60.0), ZeroLoop(QUANTIZED, ZeroHabits(2), optimizer=ADAMW) as loop:
+    with patch.object(meeting, "FIRST_WAIT_SECONDS", 60.0), ZeroLoop(QUANTIZED, ZeroHabits(2), optimizer=ADAMW) as loop:
         assert not loop.train(3).are_exact(dict(loop.model.named_parameters()))
         assert loop.are_exact(loop.model.state_dict())
         loop.train(1, first=3).model.blocks.state_dict()
@@ -154,7 +154,7 @@ def test_a_state_dict_of_stage_2_is_exact_if_all_processes_ask_for_it(workers):
 
 def one_process_alone(world):
     connect(2)
-    with patch.object(meeting, "PATIENCE_SECONDS", 0.1), logged() as messages:
+    with patch.object(meeting, "FIRST_WAIT_SECONDS", 0.1), logged() as messages:
         with ZeroLoop(QUANTIZED, ZeroHabits(2, "fp32"), optimizer=ADAMW) as loop:
             loop.train(2)
             for step in (2, 3):
