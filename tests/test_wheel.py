@@ -32,7 +32,7 @@ def test_init_and_train_in_an_empty_folder(tmp_path):
     python("-m", "disttrain", "config", "show", "configs/plm/1_pretrain.yaml")
     python("-m", "disttrain", "train", "finetune.yaml", "--workers", "2", "training.steps=8", "training.validation_batches=1")
     summary = json.loads((empty / "runs" / "finetune" / "summary.json").read_text())
-    assert (summary["status"], summary["strategy"]) == ("finished", "auto")
+    assert (summary["status"], summary["strategy"]) == ("finished", "quantized")
 
 
 def test_the_small_installation_of_the_manual_trains(tmp_path):

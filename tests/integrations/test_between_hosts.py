@@ -383,7 +383,7 @@ def test_a_sharded_trl_trainer_on_two_hosts_ends_with_one_model_and_the_kernel_a
     assert first["digest"] == second["digest"]
     for host in (first, second):
         assert 2 < host["ours"] < 2.3
-        assert host["kernel"] == pytest.approx(host["ours"], rel=0.03)
+        assert host["kernel"] == pytest.approx(host["ours"], rel=0.05)  # it also counts headers, and the Trainer's collectives
     saved = load_file(internet.folder / "a" / "result" / "model.safetensors")
     assert not torch.equal(saved["model.norm.weight"], llama(width=512).model.norm.weight)
 
