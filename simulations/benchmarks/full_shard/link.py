@@ -1,7 +1,7 @@
 """How many bits leave the hosts of a full shard, and how soon does it reach plain FSDP2's loss on a slow link? It needs root.
 
     sudo python -m simulations.benchmarks.full_shard.link bits [--hosts 2 3 4]
-    sudo python -m simulations.benchmarks.full_shard.link time [--steps 128] [--seeds 3] [--folder FOLDER]
+    sudo python -m simulations.benchmarks.full_shard.link time [--steps 64] [--seeds 3] [--folder FOLDER]
 
 Emulated hosts of two processes run `fsdp_program.py`, alone and under `disttrain attach`.
 
@@ -109,7 +109,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=["bits", "time"])
     parser.add_argument("--hosts", type=int, nargs="+", default=[2, 3, 4], help="for the bits; the time is that of two")
-    parser.add_argument("--steps", type=int, default=128)
+    parser.add_argument("--steps", type=int, default=64)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--folder", type=Path, default=ROOT / "runs" / "full_shard")
     options = parser.parse_args()

@@ -11,13 +11,15 @@ import argparse
 import math
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import NamedTuple
 
 import torch
 
-from simulations.benchmarks.four_tasks.study import Study
+from disttrain.tools.comparing.results import share_of_gain
+from simulations.benchmarks.four_tasks.study import NotMeasured, Study
 from simulations.benchmarks.four_tasks.tables import share_with_error
 from simulations.benchmarks.four_tasks.training import Outcome
 from simulations.benchmarks.full_shard.trainings import ALONE, DDP, DPO, Training, train
@@ -40,8 +42,8 @@ class Row(NamedTuple):
 
 
 ROWS = {
-    "scratch-adamw": Row("from scratch, AdamW", Case("scratch", "adamw", 4e-3), num_seeds=6),
-    "scratch-muon": Row("from scratch, Muon", Case("scratch", "muon", 1.6e-2), num_seeds=6),
+    "scratch-adamw": Row("from scratch, AdamW", Case("scratch", "adamw", 4e-3)),
+    "scratch-muon": Row("from scratch, Muon", Case("scratch", "muon", 1.6e-2)),
     "all-adamw": Row("fine-tuning, AdamW", Case("all", "adamw", 1e-4)),
     "all-muon": Row("fine-tuning, Muon", Case("all", "muon", 1e-4)),
     "dpo": Row("DPO at 5e-7, AdamW", DPO, is_tuned=False),
@@ -65,21 +67,26 @@ def losses_of(study: Study, row: Row, method: str | int) -> list[float]:
 
 
 def table(study: Study, rows: Sequence[Row]) -> str:
-    """Has the shares of DDP's gain, and by how much exact weights lead those in four bits, with standard errors over seeds."""
+    """Has the shares of DDP's gain. A study that may not train leaves out the rows and cells that it lacks."""
     lines = []
     for row in rows:
-        alone, ddp, exact, four, two = (losses_of(study, row, method) for method in (ALONE, DDP, *WEIGHT_BITS))
-        gain = fmean(alone) - fmean(ddp)
-        leads = [(coded - uncoded) / gain for coded, uncoded in zip(four, exact, strict=True)]
-        if row.num_seeds == 1:
-            cells = [f"{(alone[0] - loss) / gain:.3f}" for [loss] in (exact, four, two)] + [f"{leads[0]:.3f}"]
-        else:
-            figures = [share_with_error(alone, ddp, each) for each in (exact, four, two)]
-            figures.append((fmean(leads), stdev(leads) / math.sqrt(row.num_seeds)))
-            cells = [f"{mean:.3f} ± {error:.3f}" for mean, error in figures]
-        baselines = [f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}"]
-        lines.append([row.title, str(row.num_seeds), *baselines, *(cell.replace("-", "−") for cell in cells)])
-    return markdown(["task", "seeds", "loss alone", "DDP", "exact weights", "4 bits", "2 bits", "exact less 4 bits"], lines)
+        with suppress(NotMeasured):
+            alone = losses_of(study, row, ALONE)
+            ddp = losses_of(study, row, DDP)
+            shares = [_share(study, row, bits, alone, ddp) for bits in WEIGHT_BITS]
+            lines.append([row.title, str(row.num_seeds), f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}", *shares])
+    return markdown(["task", "seeds", "loss alone", "DDP", "exact weights", "4 bits", "2 bits"], lines)
+
+
+def _share(study: Study, row: Row, weight_bits: str | int, alone: Sequence[float], ddp: Sequence[float]) -> str:
+    try:
+        ours = losses_of(study, row, weight_bits)
+    except NotMeasured:
+        return "not measured"
+    if row.num_seeds == 1:
+        return f"{share_of_gain(alone[0], ddp[0], ours[0]):.3f}"
+    share, error = share_with_error(alone, ddp, ours)
+    return f"{share:.3f} ± {error:.3f}"
 
 
 def timed(training: Training) -> Outcome:
