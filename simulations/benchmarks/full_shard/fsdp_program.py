@@ -18,17 +18,30 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 WIDTH, HEADS, BLOCKS, LENGTH, VOCABULARY = 256, 4, 3, 64, 256
 HELD_OUT_ROWS = 512
+MULTIPLIES_BFLOAT16 = torch.ops.mkldnn._is_mkldnn_bf16_supported()
+
+
+class Linear(nn.Linear):
+    """Multiplies in float32, and rounds the result, on a CPU whose own products in bfloat16 take thirty times as long."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__(inputs, outputs, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if MULTIPLIES_BFLOAT16:
+            return super().forward(x)
+        return F.linear(x.float(), self.weight.float()).to(x.dtype)
 
 
 class Block(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.attention_norm = nn.LayerNorm(width, bias=False)
-        self.qkv = nn.Linear(width, 3 * width, bias=False)
-        self.out = nn.Linear(width, width, bias=False)
+        self.qkv = Linear(width, 3 * width)
+        self.out = Linear(width, width)
         self.feedforward_norm = nn.LayerNorm(width, bias=False)
-        self.up = nn.Linear(width, 4 * width, bias=False)
-        self.down = nn.Linear(4 * width, width, bias=False)
+        self.up = Linear(width, 4 * width)
+        self.down = Linear(4 * width, width)
 
     def forward(self, x: Tensor) -> Tensor:
         q, k, v = self.qkv(self.attention_norm(x)).unflatten(-1, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
@@ -43,7 +56,7 @@ class Transformer(nn.Module):
         self.positions = nn.Embedding(LENGTH, width)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(blocks)))
         self.norm = nn.LayerNorm(width, bias=False)
-        self.head = nn.Linear(width, VOCABULARY, bias=False)
+        self.head = Linear(width, VOCABULARY)
         for table in (self.tokens, self.positions):
             nn.init.normal_(table.weight, std=0.1)
 
