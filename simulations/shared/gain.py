@@ -1,9 +1,18 @@
 """The measures of the tables of losses."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from statistics import fmean
 
 from disttrain.tools.comparing.results import share_of_gain
+
+SCALE = "(1 = DDP, 0 = one worker)"
+
+
+def with_scale(heads: Iterable[str]) -> list[str]:
+    """Returns the headings of a table. The first that names a quality also says what 1 and 0 mean."""
+    heads = list(heads)
+    first = next((head for head in heads if "quality" in head), None)
+    return [f"{head} {SCALE}" if head == first else head for head in heads]
 
 
 def share_with_range(alone: Sequence[float], ddp: Sequence[float], ours: Sequence[float]) -> str:

@@ -1,4 +1,4 @@
-"""The README's script runs under the README's commands, and its figures are those of the commands beside them."""
+"""The README's script runs under the README's commands, and its figures are those of the stored outcomes."""
 
 import re
 from pathlib import Path
@@ -12,8 +12,14 @@ from tests.manual.blocks import ROOT, block_with
 from tests.manual.terminal import Terminal
 
 README = (ROOT / "README.md").read_text()
-COLUMNS = {"quantized": "4 bits", "econtrol": "`econtrol`", "ef21": "`ef21`", "co2": "`co2`", "gossip": "`gossip`"}
-"""By strategy, its column in the tables of second_machine."""
+COLUMNS = {
+    "quantized": ("quantized", "quality, 4 bits"),
+    "econtrol": ("econtrol", "quality, `econtrol`"),
+    "ef21": ("ef21", "quality, `ef21`"),
+    "co2": ("layers", "quality, `co2`"),
+    "gossip": ("layers", "quality, `gossip`"),
+}
+"""By strategy, its table of second_machine, and its column there."""
 
 
 def cells_after(cell):
@@ -21,29 +27,33 @@ def cells_after(cell):
     return rest.split(" | ")
 
 
-def stored_column(command, column):
-    """Returns by task the means that a command of second_machine prints."""
-    table = TABLES[re.fullmatch(r"`second_machine --known (\w+)`", command)[1]]
+def result_of(name):
+    """Returns the text of the link that ends a method's row."""
+    return re.fullmatch(r"\[(.*)\]\(\S+\)", cells_after(f"`{name}`")[-1])[1]
+
+
+def stored_column(name, column):
+    """Returns by task the means in a table of second_machine."""
+    table = TABLES[name]
     study = Study(trainer=None)
     return {case.title: table.columns[column](study, case).split()[0] for case in table.cases}
 
 
 @pytest.mark.parametrize("strategy", COLUMNS)
-def test_a_share_is_that_of_the_command_beside_it(strategy):
-    *_, shown, command = cells_after(f"`{strategy}`")
-    shares = sorted(stored_column(command, COLUMNS[strategy]).values(), key=float)
-    assert shown == (f"{shares[0]} to {shares[-1]}" if len(shares) > 1 else f"{shares[0]}, in one task")
+def test_a_quality_is_that_of_the_stored_outcomes(strategy):
+    shares = sorted(stored_column(*COLUMNS[strategy]).values(), key=float)
+    assert result_of(strategy) == (f"{shares[0]} to {shares[-1]}" if len(shares) > 1 else f"{shares[0]}, in one task")
 
 
-def test_the_optimizers_losses_are_those_of_the_command_beside_them():
-    *_, shown, command = cells_after("`cosmos`")
-    losses = stored_column(command, "DDP")
+def test_the_optimizers_losses_are_those_of_the_stored_outcomes():
+    shown = result_of("cosmos")
+    losses = stored_column("quantized", "loss of DDP")
     assert re.findall(r"\d\.\d+", shown) == [losses[f"from scratch, {name}"] for name in ("COSMOS", "Muon", "AdamW")]
 
 
-def test_fedamds_rounds_are_those_of_the_command_beside_them(monkeypatch, capsys):
-    *_, shown, command = cells_after("`fedamd`")
-    monkeypatch.setattr("sys.argv", command.strip("`").split())
+def test_fedamds_rounds_are_those_of_the_stored_outcomes(monkeypatch, capsys):
+    shown = result_of("fedamd")
+    monkeypatch.setattr("sys.argv", ["fedamd_rounds", "--seeds"])
     fedamd_rounds.main()
     rounds = re.findall(r"^fedamd +seed .*?(\d+) rounds", capsys.readouterr().out, re.MULTILINE)
     assert re.findall(r"\d+", shown.partition("after")[2]) == rounds

@@ -43,7 +43,7 @@ def test_tuning_sees_no_seed_of_the_tables_and_nothing_is_trained_twice(tmp_path
 
 def test_share_and_speed_are_against_the_best_baselines(tmp_path):
     study = Study(tmp_path / "outcomes", by_a_formula)
-    assert tables.TABLES["shares"].columns["`auto` at 0.03 bits"](study, CASE) == "0.80 (0.80 to 0.80)"
+    assert tables.TABLES["shares"].columns["quality, `auto` at 0.03 bits"](study, CASE) == "0.80 (0.80 to 0.80)"
     assert speeds.measured(study, study.tuned(methods.ddp(CASE))) == pytest.approx(2)
     assert speeds.measured(study, speeds.auto_at(study, CASE, methods.THIN)) == pytest.approx(2**0.8 / 1.1)
 

@@ -6,11 +6,11 @@ from statistics import fmean, stdev
 from disttrain.tools.comparing.results import share_of_gain
 from simulations.benchmarks.four_tasks.study import Study
 from simulations.benchmarks.four_tasks.training import ALONE, DDP, Task
-from simulations.shared.gain import share_with_range
+from simulations.shared.gain import share_with_range, with_scale
 from simulations.shared.tables import markdown
 
 LAYERS = ("quantized", "econtrol", "co2", "gossip")
-HEADS = ("task", "alone", "DDP", *(f"`{layer}`" for layer in LAYERS))
+HEADS = ("task", "one worker", "DDP")
 MORE_SEEDS = range(10)
 LEVEL_WITH_DDP = 0.95
 
@@ -30,12 +30,13 @@ def shares(study: Study, tasks: Sequence[Task]) -> str:
     for task in tasks:
         baselines = [f"{fmean(study.scores(task, method)):.3f}" for method in (ALONE, DDP)]
         lines.append([task.title, *baselines, *(_share(study, task, layer) for layer in LAYERS)])
-    return markdown(HEADS, lines)
+    return markdown(with_scale([*HEADS, *(f"quality, `{layer}`" for layer in LAYERS)]), lines)
 
 
 def rates(study: Study, tasks: Sequence[Task]) -> str:
     methods = (ALONE, DDP, *LAYERS)
-    return markdown(HEADS, [[task.title, *(f"{study.rate(task, each):g}" for each in methods)] for task in tasks])
+    heads = [*HEADS, *(f"`{layer}`" for layer in LAYERS)]
+    return markdown(heads, [[task.title, *(f"{study.rate(task, each):g}" for each in methods)] for task in tasks])
 
 
 def noise(study: Study, tasks: Sequence[Task]) -> str:
@@ -48,7 +49,7 @@ def noise(study: Study, tasks: Sequence[Task]) -> str:
             scores = [study.scores(task, each, MORE_SEEDS) for each in methods]
             share, error = share_with_error(*scores)
             lines.append([task.title, *(f"{fmean(each):.3f}" for each in scores), f"{share:.2f} ± {error:.2f}"])
-    return markdown(["task", "alone", "DDP", "`quantized`", "its share, with the standard error"], lines)
+    return markdown(with_scale([*HEADS, "`quantized`", "its quality ± standard error"]), lines)
 
 
 def share_with_error(alone: Sequence[float], ddp: Sequence[float], ours: Sequence[float]) -> tuple[float, float]:

@@ -2,18 +2,18 @@
 
     python -m simulations.benchmarks.second_machine [TABLE ...] [--cases all-adamw ...] [--folder FOLDER] [--known]
 
-shares  The share of DDP's gain that auto keeps at 0.03 bits and at 1 bit, and that averaging once keeps.
+shares  The quality (1 = DDP, 0 = one worker) of auto at 0.03 bits and at 1 bit, and of averaging once.
 speeds  How much faster auto reaches a loss than one machine, beside what auto and plan promise.
 rates   The best learning rate of a pair, as a multiple of one machine's.
-sizes   The share at 0.03 bits for three widths.
+sizes   The quality at 0.03 bits for three widths.
 real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
 
 With gradients in few bits and DDP's own recipe, on a link that carries them:
 
-quantized    The share of that strategy with 4 bits and with 2.
+quantized    The quality of that strategy with 4 bits and with 2.
 sixteen      The same for sixteen workers.
 batches      The steps that it needs for DDP's loss, with 256 to 16,384 tokens of a worker in a step.
-gradients    With an error in float32: the share with 2 bits, with 2 bits a step late, and with 1 bit.
+gradients    With an error in float32: the quality with 2 bits, with 2 bits a step late, and with 1 bit.
 econtrol     The same for that strategy, at its defaults.
 ef21         The same for that one.
 eight        The same for eight workers.
@@ -21,7 +21,7 @@ all_weights  One run of SmolLM2-135M-Instruct, with all of its weights.
 
 With co2 and gossip at their defaults and their best rates, against the plain optimizer:
 
-layers           The shares of two workers.
+layers           The quality of two workers.
 layers_of_eight  The same for eight.
 
 Workers are simulated, and times follow from bytes. Every method is tuned on one seed, and measured on three others. methods.py

@@ -22,7 +22,7 @@ from simulations.benchmarks.second_machine.tasks import (
     Case,
 )
 from simulations.benchmarks.second_machine.training import Training, train
-from simulations.shared.gain import more_steps, share_with_range
+from simulations.shared.gain import more_steps, share_with_range, with_scale
 from simulations.shared.tables import markdown
 
 Cell = Callable[[Study, Case], str]
@@ -43,7 +43,7 @@ class Table(NamedTuple):
             return MISSING
         columns = [each for each in zip(["task", *self.columns], *lines, strict=True) if set(each[1:]) != {MISSING}]
         heads, *rest = zip(*columns, strict=True)
-        return markdown(heads, rest)
+        return markdown(with_scale(heads), rest)
 
 
 def _if_measured(cell: Cell, study: Study, case: Case) -> str:
@@ -90,10 +90,10 @@ def share_of_gradients(strategy: str, workers: int, study: Study, case: Case, tu
 
 
 def of_gradients(strategies: Mapping[str, str], workers: int = 2, tunes: bool = False) -> dict[str, Cell]:
-    baselines = {"loss alone": 1, "DDP": workers}
+    baselines = {"loss of one worker": 1, "loss of DDP": workers}
     return {
         **{head: partial(loss, partial(methods.plain, machines=machines)) for head, machines in baselines.items()},
-        **{head: partial(share_of_gradients, strategy, workers, tunes=tunes) for head, strategy in strategies.items()},
+        **{f"quality, {name}": partial(share_of_gradients, each, workers, tunes=tunes) for name, each in strategies.items()},
     }
 
 
@@ -118,26 +118,26 @@ def at(budget: float) -> str:
 
 
 def shares(name: str, method: Callable[..., list[Training]], *budgets: float) -> dict[str, Cell]:
-    return {f"{name} {at(budget)}": partial(share, partial(method, budget=budget)) for budget in budgets}
+    return {f"quality, {name} {at(budget)}": partial(share, partial(method, budget=budget)) for budget in budgets}
 
 
 BASELINES: dict[str, Cell] = {
     "trained parameters": parameters,
-    "loss alone": partial(loss, methods.alone),
-    "DDP": partial(loss, methods.ddp),
+    "loss of one worker": partial(loss, methods.alone),
+    "loss of DDP": partial(loss, methods.ddp),
 }
-ONCE: dict[str, Cell] = {"averaging once": partial(share, methods.averaging_once)}
+ONCE: dict[str, Cell] = {"quality, averaging once": partial(share, methods.averaging_once)}
 SPEEDS: dict[str, Cell] = {
-    "DDP": lambda study, case: f"{speeds.measured(study, study.tuned(methods.ddp(case))):.2f}",
-    **{f"`auto` {at(budget)}": partial(speed, budget) for budget in (WIDE, THIN, THINNEST)},
+    "speed-up, DDP": lambda study, case: f"{speeds.measured(study, study.tuned(methods.ddp(case))):.2f}",
+    **{f"speed-up, `auto` {at(budget)}": partial(speed, budget) for budget in (WIDE, THIN, THINNEST)},
 }
 RATES: dict[str, Cell] = {
     "best rate of one machine": plain_rate,
     **{f"factor {at(budget)}": partial(rate_factor, budget) for budget in (THIN, WIDE)},
 }
 STEPS_TO_DDPS_LOSS: dict[str, Cell] = {
-    "DDP": partial(loss, partial(methods.plain, machines=2)),
-    **{head: partial(steps_to_ddps_loss, strategy) for head, strategy in QUANTIZED.items()},
+    "loss of DDP": partial(loss, partial(methods.plain, machines=2)),
+    **{f"steps to that loss ÷ DDP's, {name}": partial(steps_to_ddps_loss, each) for name, each in QUANTIZED.items()},
 }
 TABLES = {
     "shares": Table(CASES, BASELINES | shares("`auto`", methods.auto, THIN, WIDE) | ONCE),
@@ -154,7 +154,7 @@ TABLES = {
     "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),
     "layers": Table([OF_EIGHT, CASES[0]], of_gradients(LAYERS, tunes=True)),
     "layers_of_eight": Table([OF_EIGHT, FINE_TUNING_OF_EIGHT], of_gradients(LAYERS, workers=8, tunes=True)),
-    "all_weights": Table([ALL_OF_A_REAL_MODEL], {"losses alone, with DDP and in 2 bits: the share": one_run}),
+    "all_weights": Table([ALL_OF_A_REAL_MODEL], {"losses of one worker, DDP and 2 bits: quality": one_run}),
 }
 
 
