@@ -116,8 +116,8 @@ def own_gradient(module: nn.Module, strategy: Strategy, inputs: Tensor, targets:
     loss(alone, inputs, targets).backward()
     own = dict(alone.named_parameters())
     gradient = torch.zeros_like(strategy.x[0])
-    for unit in strategy.layout.units:
-        unit.of(gradient).copy_(own[unit.name].grad)
+    for param in strategy.layout.params:
+        param.of(gradient).copy_(own[param.name].grad)
     return gradient
 
 

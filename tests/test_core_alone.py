@@ -38,7 +38,7 @@ def test_a_plain_run_loads_no_add_on_and_needs_only_the_small_installation(tmp_p
     assert max(report["loss ratios"].values()) < 0.9
     assert {name.partition(".")[0] for name in report["loaded"]} <= CORE
     assert not {"strategies.local_updates.engine", "strategies.gossip", "driver.sharded"} & set(report["loaded by quantized"])
-    assert "worlds.site_world" not in report["loaded by quantized"]
+    assert "worlds.sharded_world" not in report["loaded by quantized"]
     assert 'did you mean "bits"?' in report["mistake"]
 
 

@@ -65,7 +65,7 @@ class Compressor(ComponentConfig):
     It keeps no state, so a lane's thread and the training loop's may both call it.
 
     A subclass has a ``name``, and defines ``encode``, ``decode``, ``payload_bytes`` and ``bound``. A payload's first byte is its
-    header: 1 if the vector was finite, and otherwise 0. docs/extend.md has the whole contract.
+    status byte: 1 if the vector was finite, and otherwise 0. docs/extend.md has the whole contract.
     """
 
     is_random: ClassVar[bool] = False
@@ -115,7 +115,7 @@ class Compressor(ComponentConfig):
         return bound.delta if isinstance(bound, Contraction) else 1 / (1 + bound.omega)
 
     def payload_bytes(self, d: int) -> int:
-        """Returns the length of the payload for ``d`` entries, including the header's byte."""
+        """Returns the length of the payload for ``d`` entries, including the status byte's byte."""
         raise _missing(self, "payload_bytes(d), which returns a payload's length")
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
@@ -167,11 +167,11 @@ compressors = Registry(Compressor, "compressor")
 """The compressors that a config can name. ``@compressors.register`` adds a class."""
 
 
-HEADER_BYTES = 1
+STATUS_BYTES = 1
 FINITE = 1
-USUAL = 2
-"""A compressor writes the header 0 or ``FINITE``. A reducer raises ``FINITE`` to ``USUAL`` unless the gradient is far larger than
-the recent ones: see `spikes.py`."""
+NO_SPIKE = 2
+"""A compressor writes the status byte 0 or ``FINITE``. A reducer raises ``FINITE`` to ``NO_SPIKE`` unless the gradient is far
+larger than the recent ones: see `spikes.py`."""
 
 
 def is_built_in(component: ComponentConfig) -> bool:
@@ -180,13 +180,13 @@ def is_built_in(component: ComponentConfig) -> bool:
 
 
 def header(finite: Tensor) -> Tensor:
-    """Returns payload headers, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
+    """Returns payload status bytes, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
     flags = finite.view(torch.uint8) if finite.dtype == torch.bool else finite.to(torch.uint8)
     return flags[..., None]
 
 
 def is_finite(payload: Tensor) -> Tensor:
-    """Whether the inputs of payloads ``[..., b]`` were finite, by their headers: booleans ``[...]``."""
+    """Whether the inputs of payloads ``[..., b]`` were finite, by their status bytes: booleans ``[...]``."""
     return payload[..., 0] != 0
 
 
@@ -196,7 +196,7 @@ def all_finite(x: Tensor) -> Tensor:
 
 
 def nan_unless_finite(values: Tensor, payload: Tensor) -> Tensor:
-    """Sets ``values [..., d]`` to NaN, in place, where the payload's header says that the input was not finite."""
+    """Sets ``values [..., d]`` to NaN, in place, where the payload's status byte says that the input was not finite."""
     factor = torch.where(is_finite(payload), 1.0, torch.nan)[..., None]
     return values.mul_(factor.to(values.dtype))  # leaves other bits alone; ten times as fast as masked_fill_
 
@@ -243,8 +243,8 @@ def pack(x: Tensor, bits: int) -> Tensor:
     per_byte = 8 // bits
     parts = torch.nn.functional.pad(x, (0, -x.shape[-1] % per_byte)).unflatten(-1, (-1, per_byte))
     packed: Tensor = parts[..., 0].clone()
-    for place in range(1, per_byte):
-        packed |= parts[..., place] << (bits * place)
+    for index in range(1, per_byte):
+        packed |= parts[..., index] << (bits * index)
     return packed
 
 
@@ -254,7 +254,7 @@ def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
         return packed
     if bits == 1 and packed.device.type == "cpu":
         return torch.from_numpy(np.unpackbits(packed.numpy(), axis=-1, count=n, bitorder="little"))
-    parts = [(packed >> (bits * place)) & (2**bits - 1) for place in range(8 // bits)]
+    parts = [(packed >> (bits * index)) & (2**bits - 1) for index in range(8 // bits)]
     return torch.stack(parts, dim=-1).flatten(-2)[..., :n]
 
 
@@ -262,19 +262,19 @@ DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32, 
 
 
 class _Floats(Compressor):
-    """Sends every entry as a float. Payload: header, then d floats."""
+    """Sends every entry as a float. Payload: status byte, then d floats."""
 
     sent_dtype: ClassVar[torch.dtype] = torch.float32
 
     def payload_bytes(self, d: int) -> int:
-        return HEADER_BYTES + d * self.sent_dtype.itemsize
+        return STATUS_BYTES + d * self.sent_dtype.itemsize
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
         rounded = x.to(self.sent_dtype)
         return torch.cat([header(all_finite(rounded)), to_bytes(rounded)], dim=-1)
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
-        floats = from_bytes(payload[..., HEADER_BYTES:], self.sent_dtype)
+        floats = from_bytes(payload[..., STATUS_BYTES:], self.sent_dtype)
         return nan_unless_finite(floats.to(torch.promote_types(self.sent_dtype, torch.float32)), payload)
 
     def bound(self, d: int) -> Bound:

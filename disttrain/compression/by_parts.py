@@ -1,10 +1,11 @@
 """Averages gradients in place, while each process of a host sends only its own part of them to the other hosts.
 
-`stacks.py` joins the gradients to large matrices (*stacks*), and groups these in *messages*. A process's *place* is its rank in
-its host. Backward delivers the gradients a few at a time. As soon as all of a message's stacks are there, it passes three stages:
+`stacks.py` joins the gradients to large matrices (*stacks*), and groups these in *messages*. A process's *local rank* is its rank
+in its host. Backward delivers the gradients a few at a time. As soon as all of a message's stacks are there, it passes three
+stages:
 
 1. Inside the host, each process gets the exact mean of its part.
-2. It averages that part with the processes at its place in the other hosts, in a job of the lane between them.
+2. It averages that part with the processes with its local rank in the other hosts, in a job of the lane between them.
 3. The processes gather the results, and write them over the gradients.
 
 A message's third stage waits until the next message has begun its second. So the link stays busy while a host works inside,
@@ -21,13 +22,13 @@ from torch import Tensor
 
 from disttrain.compression.stacks import MessagePlan, Stack
 from disttrain.core.log import logger
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.part_owners import PartOwners
 from disttrain.worlds.world import InFlight
 
-Across = Callable[[int, Sequence[Unit], Sequence[Tensor], bool], Sequence[Tensor]]
-"""The function for the second stage. It takes a place, a unit for its part of each of the message's stacks, their vectors
-``[L, b]`` of b entries, and whether the message is complete. It returns their means over the hosts, ``[1, b]``."""
+Across = Callable[[int, Sequence[ParameterSlice], Sequence[Tensor], bool], Sequence[Tensor]]
+"""The function for the second stage. It takes a local rank, a ``ParameterSlice`` for its part of each of the message's stacks,
+their vectors ``[L, b]`` of b entries, and whether the message is complete. It returns their means over the hosts, ``[1, b]``."""
 Gradients = Mapping[str, Tensor]
 SENT_AGAIN = (
     "reduce() has got only some of the gradients that travel together, so their message is sent in each such call: give it all "
@@ -40,7 +41,7 @@ class _SentMessage(NamedTuple):
 
     stacks: list[Stack]
     gradients: Gradients  # its means will overwrite them
-    flights: dict[int, InFlight]  # the job of each place
+    flights: dict[int, InFlight]  # the job of each local rank
 
 
 class MessagePipeline(ABC):
@@ -51,28 +52,28 @@ class MessagePipeline(ABC):
 
     def __init__(self, stacking: MessagePlan) -> None:
         self._stacking = stacking
-        self._units = [{segment.unit for stack in message for segment in stack.segments} for message in stacking.messages]
+        self._params = [{segment.param for stack in message for segment in stack.segments} for message in stacking.messages]
         self._messages_of: dict[str, list[int]] = {}  # by a parameter's name; a large one is in several messages
-        for number, units in enumerate(self._units):
-            for unit in units:
-                self._messages_of.setdefault(unit.name, []).append(number)
+        for number, params in enumerate(self._params):
+            for param in params:
+                self._messages_of.setdefault(param.name, []).append(number)
         self._in_flight: _SentMessage | None = None
         self._has_warned = False
         self._begin_a_step()
 
     def _begin_a_step(self) -> None:
         self._gradients: dict[str, Tensor] = {}
-        self._missing = [len(units) for units in self._units]  # for each message, how many gradients it still lacks
+        self._missing = [len(params) for params in self._params]  # for each message, how many gradients it still lacks
 
-    def reduce_(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
-        """Takes ``gradients [L, d_unit]``. Their means overwrite them, at the latest in the call with the step's last ones."""
-        if any(unit.name in self._gradients for unit in units):  # the last step was interrupted
+    def reduce_(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
+        """Takes ``gradients [L, numel]``. Their means overwrite them, at the latest in the call with the step's last ones."""
+        if any(param.name in self._gradients for param in params):  # the last step was interrupted
             self._finish_message()
             self._begin_a_step()
-        for unit, gradient in zip(units, gradients, strict=True):
-            if unit.numel:
-                self._gradients[unit.name] = gradient
-            for number in self._messages_of.get(unit.name, ()):
+        for param, gradient in zip(params, gradients, strict=True):
+            if param.numel:
+                self._gradients[param.name] = gradient
+            for number in self._messages_of.get(param.name, ()):
                 self._missing[number] -= 1
                 if not self._missing[number]:
                     self._send(number, self._gradients)
@@ -80,15 +81,14 @@ class MessagePipeline(ABC):
             self._finish_message()
             self._begin_a_step()
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
-        """Like :meth:`reduce_`, but leaves the gradients unchanged, and returns their means ``[1, d_unit]`` from this call.
+    def reduce(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
+        """Like :meth:`reduce_`, but leaves the gradients unchanged, and returns their means ``[1, numel]`` from this call.
 
-        A message that still lacks gradients is therefore sent twice: now with zeros in their place, and again when it is
-        complete.
+        A message that still lacks gradients is therefore sent twice: now with zeros for those, and again when it is complete.
         """
         copies = torch._foreach_mul(list(gradients), 1) if gradients else ()  # clones would take a launch each
-        means = {unit.name: copy for unit, copy in zip(units, copies, strict=True)}
-        self.reduce_(units, list(means.values()))
+        means = {param.name: copy for param, copy in zip(params, copies, strict=True)}
+        self.reduce_(params, list(means.values()))
         self._finish_message()
         numbers = sorted({number for name in means for number in self._messages_of.get(name, ())})
         # If these gradients have ended the step, `_gradients` is empty, and `_missing` counts for the next step already.
@@ -102,19 +102,19 @@ class MessagePipeline(ABC):
 
     def _exchange_incomplete(self, number: int, means: dict[str, Tensor], like: Tensor) -> None:
         """Exchanges a copy of a message, with zeros for the missing gradients, and updates those ``means`` that it covers."""
-        copies = {unit.name: self._copy_or_zeros(unit, like) for unit in self._units[number]}
+        copies = {param.name: self._copy_or_zeros(param, like) for param in self._params[number]}
         self._send(number, copies, is_complete=False)
         self._finish_message()
         for stack in self._stacking.messages[number]:
             for segment in stack.segments:
-                name = segment.unit.name
+                name = segment.param.name
                 if name in means:
                     means[name] = means[name].clone()  # the original is needed when the message is sent again
                     segment.of(means).copy_(segment.of(copies))
 
-    def _copy_or_zeros(self, unit: Unit, like: Tensor) -> Tensor:
-        gradient = self._gradients.get(unit.name)
-        return like.new_zeros(len(like), unit.numel) if gradient is None else gradient.clone()
+    def _copy_or_zeros(self, param: ParameterSlice, like: Tensor) -> Tensor:
+        gradient = self._gradients.get(param.name)
+        return like.new_zeros(len(like), param.numel) if gradient is None else gradient.clone()
 
     def _send(self, number: int, gradients: Gradients, is_complete: bool = True) -> None:
         """Runs a message's first stage, starts its second, and only then finishes the message before it."""
@@ -131,12 +131,14 @@ class MessagePipeline(ABC):
         self._in_flight = None
         with ExitStack() as reading:
             self._write(
-                message, gradients, {place: reading.enter_context(flight.borrowed()) for place, flight in flights.items()}
+                message,
+                gradients,
+                {local_rank: reading.enter_context(flight.borrowed()) for local_rank, flight in flights.items()},
             )
 
     @abstractmethod
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
-        """Runs the first stage, and starts each place's job for the second."""
+        """Runs the first stage, and starts each local rank's job for the second."""
 
     @abstractmethod
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
@@ -150,13 +152,16 @@ class ByParts(MessagePipeline):
         super().__init__(stacking)
         self._owners = owners
         self._across = across
-        self._parts = {unit.name: unit for unit in stacking.part_layout.units}
+        self._parts = {param.name: param for param in stacking.part_layout.params}
 
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
         means = self._owners.scatter_mean([self._stacking.parts(stack).cut(stack.read(gradients)) for stack in message])
-        units = [self._parts[stack.name] for stack in message]
+        params = [self._parts[stack.name] for stack in message]
         lanes = self._owners.across
-        return {place: lanes[place].start_beside(self._across, place, units, means[place], is_complete) for place in lanes}
+        return {
+            local_rank: lanes[local_rank].start_beside(self._across, local_rank, params, means[local_rank], is_complete)
+            for local_rank in lanes
+        }
 
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
         for stack, parts in zip(message, self._owners.gather(results), strict=True):
@@ -168,7 +173,7 @@ class OnCopies(ByParts):
 
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
         def average_copies() -> Sequence[Tensor]:
-            units = [self._parts[stack.name] for stack in message]
-            return self._across(0, units, [stack.copy_of(gradients) for stack in message], is_complete)
+            params = [self._parts[stack.name] for stack in message]
+            return self._across(0, params, [stack.copy_of(gradients) for stack in message], is_complete)
 
         return {0: self._owners.across[0].start_beside(average_copies)}

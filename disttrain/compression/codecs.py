@@ -15,7 +15,7 @@ from torch import Tensor
 
 from disttrain.compression.base import Cast, Compressor
 from disttrain.compression.quantize import Int8, LowBit
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.messages import Codec, Floats, packed
 from disttrain.worlds.parts import Parts
 
@@ -46,8 +46,8 @@ Runs = Sequence[VectorRun]
 class PackedFloats(Floats):
     """Plain floats, without gaps between parameters."""
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(_in_order(layout), lambda unit: unit.numel)
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(_in_order(layout), lambda param: param.numel)
 
 
 @dataclass(frozen=True)
@@ -65,12 +65,12 @@ class Encoded(Codec):
     def norm_of(self, row: Tensor) -> float:
         return norm_of_message(row, self.runs, self.compressor)
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(_in_order(layout), lambda unit: self.compressor.bytes_for(unit.shape))
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(_in_order(layout), lambda param: self.compressor.bytes_for(param.shape))
 
     def of(self, layout: Layout) -> "Encoded":
         """Returns the codec for other parameters, such as a whole model's in place of one process's."""
-        return replace(self, runs=[run_of(unit, self.compressor) for unit in _in_order(layout)])
+        return replace(self, runs=[run_of(param, self.compressor) for param in _in_order(layout)])
 
     @property
     def of_the_mean(self) -> "Encoded":
@@ -78,7 +78,7 @@ class Encoded(Codec):
         return replace(self, compressor=compressor_of_mean(self.compressor))
 
     def zeros(self, entries: int, like: Tensor) -> Tensor:
-        """Returns the payload of a vector of zeros. Zero bytes would not do, because a header of 0 means "not finite"."""
+        """Returns the payload of a vector of zeros. Zero bytes would not do, because a status byte of 0 means "not finite"."""
         return self.compressor.for_shape((entries,)).encode(torch.zeros(1, entries, device=like.device))
 
 
@@ -90,24 +90,24 @@ class EncodedParts(Codec):
     parts_of: Callable[[Sequence[int]], Parts]
     """Returns how a parameter of some shape is cut into a part for each worker."""
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(_in_order(layout), lambda unit: self.compressor.bytes_for(self.parts_of(unit.shape).shape))
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(_in_order(layout), lambda param: self.compressor.bytes_for(self.parts_of(param.shape).shape))
 
 
-def run_of(unit: Unit, compressor: Compressor, number: int = 1) -> VectorRun:
-    return VectorRun(number, unit.numel, compressor.columns_for(unit.shape))
+def run_of(param: ParameterSlice, compressor: Compressor, number: int = 1) -> VectorRun:
+    return VectorRun(number, param.numel, compressor.columns_for(param.shape))
 
 
-def by_shape(units: Sequence[Unit]) -> list[list[int]]:
+def by_shape(params: Sequence[ParameterSlice]) -> list[list[int]]:
     """Groups the indices of parameters by shape. Their order is the order in a message, and is the same on every device."""
     numbers: dict[tuple[int, ...], list[int]] = {}
-    for number, unit in enumerate(units):
-        numbers.setdefault(unit.shape, []).append(number)
+    for number, param in enumerate(params):
+        numbers.setdefault(param.shape, []).append(number)
     return list(numbers.values())
 
 
-def _in_order(layout: Layout) -> list[Unit]:
-    return [layout.units[number] for numbers in by_shape(layout.units) for number in numbers]
+def _in_order(layout: Layout) -> list[ParameterSlice]:
+    return [layout.params[number] for numbers in by_shape(layout.params) for number in numbers]
 
 
 def compressor_of_mean(compressor: Compressor) -> Compressor:
@@ -118,8 +118,8 @@ def compressor_of_mean(compressor: Compressor) -> Compressor:
 
 def by_vectors(messages: Tensor, runs: Runs, compressor: Compressor) -> list[Tensor]:
     """Returns views ``[c, n, bytes]`` of ``messages [n, b]``, one for each run of c vectors."""
-    places = messages.split([run.number * run.payload_bytes(compressor) for run in runs], dim=-1)
-    return [place.unflatten(-1, (run.number, -1)).movedim(-2, 0) for place, run in zip(places, runs, strict=True)]
+    views = messages.split([run.number * run.payload_bytes(compressor) for run in runs], dim=-1)
+    return [view.unflatten(-1, (run.number, -1)).movedim(-2, 0) for view, run in zip(views, runs, strict=True)]
 
 
 def norm_of_message(message: Tensor, runs: Runs, compressor: Compressor) -> float:

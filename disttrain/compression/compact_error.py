@@ -11,7 +11,7 @@ from typing import ClassVar, Literal
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.base import HEADER_BYTES, Compressor
+from disttrain.compression.base import STATUS_BYTES, Compressor
 from disttrain.compression.error_feedback import Feedback, State, feedbacks
 from disttrain.compression.row_column.compressor import RowColumn
 from disttrain.compression.tiles.compressor import RowColumnInTiles
@@ -53,7 +53,7 @@ def error_bytes(shape: Sequence[int], compressor: Compressor = CODE) -> int:
 
 def add_error_(x: Tensor, stored: Tensor, shape: Sequence[int], decay: float = 1.0, compressor: Compressor = CODE) -> None:
     """Adds ``decay`` times the ``stored`` errors ``[..., bytes]`` to the vectors ``x [..., d]`` of a parameter."""
-    stored[..., :HEADER_BYTES].fill_(1)  # a state begins as zeros, and a header of 0 would decode to NaN
+    stored[..., :STATUS_BYTES].fill_(1)  # a state begins as zeros, and a status byte of 0 would decode to NaN
     code_of_errors(type(compressor)).for_shape(shape).add_decoded_(x, stored, decay)
 
 

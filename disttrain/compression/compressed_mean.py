@@ -7,7 +7,7 @@ Strategies call :class:`CompressedMean`. It combines a compressor, a feedback ru
 3. The rule stores what this payload has left out.
 
 Every worker sees the same payloads or means, so the results are bitwise equal on all. A payload's first byte says whether its
-gradient was *usual*: finite, and not far larger than before (`spikes.py`). The least such byte of all workers, ``least_header``,
+gradient was *usual*: finite, and not far larger than before (`spikes.py`). The least such byte of all workers, ``least_status``,
 decides whether a parameter's new states are kept. A ``Header`` is something else: the metadata of a whole message.
 
 A state's *kind* is its name, such as "error". A *local* state has a row for each worker, and a *shared* one is equal on all.
@@ -16,9 +16,10 @@ Rules like EF21 keep local *estimates* of the gradients, and their shared mean; 
 An exchange in *two phases* makes each worker the *server* of one part of every vector. It averages that part, compresses the mean
 for all others, and keeps what this leaves out as its *server error*.
 
-A ``World`` is like a process group, a *lane* is a channel of it with a queue of jobs, and a ``Unit`` describes one parameter. In
-shapes, L counts the workers of this process (1 unless simulated), c the stacked parameters of one shape, and d their entries.
-Workers may join and leave an *elastic* run. Messages are *relayed* if its store, or a sharded worker's leader, passes them on.
+A ``World`` is like a process group, a *lane* is a channel of it with a queue of jobs, and a ``ParameterSlice`` describes one
+parameter. In shapes, L counts the workers of this process (1 unless simulated), c the stacked parameters of one shape, and d
+their entries. Workers may join and leave an *elastic* run. Messages are *relayed* if its store, or a sharded worker's leader,
+passes them on.
 
 Workers may be weighted by the work that they have done, in one of two ways (see `worlds/weighing.py`):
 
@@ -37,7 +38,7 @@ from pydantic import ValidationInfo, field_validator
 from torch import Tensor
 
 from disttrain.compression.alike import alike
-from disttrain.compression.base import FINITE, USUAL, Compressor, is_built_in
+from disttrain.compression.base import FINITE, NO_SPIKE, Compressor, is_built_in
 from disttrain.compression.codecs import by_shape
 from disttrain.compression.compact_error import CompactEF14, error_bytes
 from disttrain.compression.contract import check_contract
@@ -56,7 +57,7 @@ from disttrain.compression.reducers import (
     Gather,
     Proposal,
     TwoPhase,
-    headers_are_finite,
+    statuses_are_finite,
 )
 from disttrain.compression.server_errors import ServerErrors
 from disttrain.compression.spikes import NORM_LIMIT, SpikeGuard
@@ -64,7 +65,7 @@ from disttrain.compression.unused import UseMasks
 from disttrain.compression.vector_passes import fill_, fresh_zeros, is_zero
 from disttrain.core import random
 from disttrain.core.component import Config
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.messages import PLAIN, Attendance, Header
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World
@@ -76,7 +77,7 @@ class Means(NamedTuple):
     """The result of a compressed exchange."""
 
     vectors: list[Tensor]
-    """``[1, d_unit]`` for each parameter."""
+    """``[1, numel]`` for each parameter."""
     finite: Tensor
     """A boolean: whether all vectors on all workers were finite."""
     attendance: Attendance
@@ -148,10 +149,10 @@ class CompressedMean:
         self.server_errors = ServerErrors(self.feedback, self.compressor, self.memory, layout, world, self.dtype)
         self.exchanges = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # the number of committed exchanges
         # A parameter's index seeds its random draws. The whole model's index is preferred, so sharding changes no draw.
-        self._numbers = {unit.name: number for number, unit in enumerate(layout.units)}
-        self._numbers |= {unit.name: number for number, unit in enumerate(self._whole.units)}
-        for unit in layout.units:
-            self.exchange.start(self._numbers[unit.name], self.memory.of(unit), seed)
+        self._numbers = {param.name: number for number, param in enumerate(layout.params)}
+        self._numbers |= {param.name: number for number, param in enumerate(self._whole.params)}
+        for param in layout.params:
+            self.exchange.start(self._numbers[param.name], self.memory.of(param), seed)
 
     def _begin_fixed(self, exchange: Exchange | None, like: Tensor, may_drop: bool, relays_parts: bool) -> None:
         """Chooses the exchange and allocates the states for fixed workers. ``like`` gives the states' dtype and device."""
@@ -180,19 +181,19 @@ class CompressedMean:
         reducer = self.reducer_name
         if not allows_two_phases and reducer == "auto" and not self.compressor.is_linear:
             reducer = "gather"
-        self.exchange = given or self.exchange_for(self._whole.units, self.world.size, reducer)
+        self.exchange = given or self.exchange_for(self._whole.params, self.world.size, reducer)
         if not isinstance(self.exchange, AllReduce):  # an all-reduce sends floats, and no payloads
             needs_size = isinstance(self.exchange, Gather) or self._is_relayed
-            check_contract(self.compressor, needs_header=True, needs_size=needs_size)
+            check_contract(self.compressor, needs_status_byte=True, needs_size=needs_size)
 
     def _allocate_states(self, like: Tensor, may_drop: bool) -> None:
         self.local_kinds = self.feedback.local + self.exchange.local
         shared_kinds = self.feedback.shared + self.exchange.shared
         rows = dict.fromkeys(self.local_kinds, len(self.world.ids)) | dict.fromkeys(shared_kinds, 1)
-        sizes = [self._sizes(unit) for unit in self.layout.units]
-        self.memory = FeedbackStates(self.layout, sizes, rows, like, self._place_of_new_states(may_drop))
+        sizes = [self._sizes(param) for param in self.layout.params]
+        self.memory = FeedbackStates(self.layout, sizes, rows, like, self._memory_for_new_states(may_drop))
 
-    def _place_of_new_states(self, may_drop: bool) -> NewStates:
+    def _memory_for_new_states(self, may_drop: bool) -> NewStates:
         """Returns where an exchange computes new states. That depends on how long the old ones may still be needed."""
         if self.copies_of_errors(self.world) > 1:
             return NewStates.SECOND_COPY
@@ -200,21 +201,21 @@ class CompressedMean:
             return NewStates.IN_PLACE
         return NewStates.TEMPORARY if is_built_in(self.feedback) else NewStates.SECOND_COPY
 
-    def _sizes(self, unit: Unit) -> dict[str, int]:
-        entries = error_bytes(unit.shape, self.compressor) if isinstance(self.feedback, CompactEF14) else unit.numel
+    def _sizes(self, param: ParameterSlice) -> dict[str, int]:
+        entries = error_bytes(param.shape, self.compressor) if isinstance(self.feedback, CompactEF14) else param.numel
         own = dict.fromkeys(self.feedback.local + self.feedback.shared, entries)
-        return own | dict(self.exchange.sizes(unit, self.world.size))
+        return own | dict(self.exchange.sizes(param, self.world.size))
 
-    def entries_in(self, kind: str, unit: Unit) -> int:
+    def entries_in(self, kind: str, param: ParameterSlice) -> int:
         """Returns how many entries a parameter has in one kind of state."""
-        return 1 if kind == NORM_LIMIT else self._sizes(unit).get(kind, 0)
+        return 1 if kind == NORM_LIMIT else self._sizes(param).get(kind, 0)
 
     @staticmethod
     def copies_of_errors(world: World) -> int:
         """Returns 2 in an elastic run, where a worker needs its old errors until it knows that it was not left out; else 1."""
         return 2 if world.elastic else 1
 
-    def exchange_for(self, units: Sequence[Unit], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
+    def exchange_for(self, params: Sequence[ParameterSlice], num_workers: int, reducer: ReducerName = "auto") -> Exchange:
         """Returns the exchange that ``reducer`` names. ``auto`` takes the simplest one, unless two phases save bytes."""
         if isinstance(self.compressor, PowerSGD):
             return self.compressor
@@ -224,7 +225,7 @@ class CompressedMean:
         is_compact = isinstance(self.feedback, CompactEF14)
         two_phase = TwoPhase(self.compressor, self.mean_compressor, remembers, is_compact)
         gather = Gather(self.compressor)
-        saves_bytes = two_phase.wire_bytes(units, num_workers) < 0.95 * gather.wire_bytes(units, num_workers)
+        saves_bytes = two_phase.wire_bytes(params, num_workers) < 0.95 * gather.wire_bytes(params, num_workers)
         if reducer == "two_phase" or (reducer == "auto" and saves_bytes):  # a smaller saving is not worth compressing twice
             return two_phase
         return gather
@@ -234,18 +235,18 @@ class CompressedMean:
     def compress(
         self,
         lane: World,
-        units: Sequence[Unit],
+        params: Sequence[ParameterSlice],
         vectors: Sequence[Tensor],
         may_be_unused: bool = False,
         into: Tensor | None = None,
     ) -> tuple[list[Tensor], Tensor]:
         """Returns the means of vectors that count equally, and whether all were finite: see :meth:`exchange_update`."""
-        return self.exchange_update(lane, units, vectors, PLAIN, may_be_unused, into)[:2]
+        return self.exchange_update(lane, params, vectors, PLAIN, may_be_unused, into)[:2]
 
     def exchange_update(
         self,
         lane: World,
-        units: Sequence[Unit],
+        params: Sequence[ParameterSlice],
         vectors: Sequence[Tensor],
         header: Header = PLAIN,
         may_be_unused: bool = False,
@@ -253,12 +254,12 @@ class CompressedMean:
         overwrites: bool = False,
         is_final: bool = True,
     ) -> Means:
-        """Returns the compressed means of ``vectors [L, d_unit]``, one for each of the ``units``, and writes the states.
+        """Returns the compressed means of ``vectors [L, numel]``, one for each of the ``params``, and writes the states.
 
         Args:
             may_be_unused: a parameter whose vectors are zero on all workers gets a mean of zero, and its states stay as they are.
                 DDP gives it no gradient, so the optimizer would never see what was sent.
-            into: zeros ``[1, d]``, in which the means are written to their units' places. That saves memory.
+            into: zeros ``[1, d]``, in which the means are written to their parameters' slices. That saves memory.
             overwrites: whether the vectors may be overwritten. A returned mean may then be the very tensor that was given.
             is_final: if not, these parameters are exchanged again in this step, and so no state changes now.
         """
@@ -269,15 +270,15 @@ class CompressedMean:
             weights = lane.weigh(header.work)  # a collective, unless all count equally
             header = header._replace(work=None)
             vectors = [weights.scaled(x, lane.positions) for x in vectors]
-        given = {unit.name: x for unit, x in zip(units, vectors, strict=True)}
-        groups = alike(units, vectors)  # pairs of c parameters of one shape, and their stacked vectors [c, L, d]
+        given = {param.name: x for param, x in zip(params, vectors, strict=True)}
+        groups = alike(params, vectors)  # pairs of c parameters of one shape, and their stacked vectors [c, L, d]
         use_masks = self._find_used(lane, groups, may_be_unused)
 
         proposals = [self._propose(group, x, into, overwrites, is_weight_known=header.work is None) for group, x in groups]
         deliveries = self._run(self.exchange, lane, proposals, header)
 
         means: dict[str, Tensor] = {}
-        least_headers = []
+        least_statuses = []
         attendance = lane.everybody(Weights(lane.size))
         for (group, x), used, proposal, received in zip(groups, use_masks, proposals, deliveries, strict=True):
             attendance = received.attendance or attendance
@@ -291,7 +292,7 @@ class CompressedMean:
                 mean = received.decode_mean(proposal.into)
             else:
                 mean = self._step.accept(group, proposal, received, is_kept, used)
-            least_headers.append(received.least_header)
+            least_statuses.append(received.least_status)
             if mean is x and len(group) == 1:  # the mean has overwritten the caller's vector
                 means[group[0].name] = given[group[0].name]
             else:
@@ -299,7 +300,7 @@ class CompressedMean:
                 means |= _unstacked(group, mean, copy_to=None if is_in_place else into)
         if weights is not None:
             attendance = replace(attendance, weights=weights)
-        return Means([means[unit.name] for unit in units], headers_are_finite(least_headers), attendance)
+        return Means([means[param.name] for param in params], statuses_are_finite(least_statuses), attendance)
 
     def _with_changed_rows(self, header: Header) -> Header:
         """Adds to the header what the others need to keep their estimates right, in an elastic run: see `estimates.py`."""
@@ -309,7 +310,7 @@ class CompressedMean:
         return header._replace(update=update)
 
     def _find_used(
-        self, lane: World, groups: Sequence[tuple[list[Unit], Tensor]], may_be_unused: bool
+        self, lane: World, groups: Sequence[tuple[list[ParameterSlice], Tensor]], may_be_unused: bool
     ) -> Sequence[Tensor | None]:
         """Returns for each group a mask of the parameters that some worker has used. None stands for all."""
         if may_be_unused and self.memory.now and not self._is_relayed:  # without states, zeros stay zeros anyway
@@ -317,87 +318,89 @@ class CompressedMean:
         return [None] * len(groups)
 
     def _propose(
-        self, units: Sequence[Unit], g: Tensor, into: Tensor | None, overwrites: bool, is_weight_known: bool
+        self, params: Sequence[ParameterSlice], g: Tensor, into: Tensor | None, overwrites: bool, is_weight_known: bool
     ) -> Proposal:
         """Applies the feedback to the stacked vectors ``g [c, L, d]``, and chooses the memory for their mean.
 
         Piggybacked work gives a worker's weight only after the exchange. If that is 0, ``without_idle`` reads ``g`` again. So
         ``g`` is never overwritten unless ``is_weight_known``.
         """
-        old = {} if self.is_stateless else self.memory.old(units)
-        is_spare = (overwrites or len(units) > 1) and is_weight_known  # several parameters are stacked, and so copied
+        old = {} if self.is_stateless else self.memory.old(params)
+        is_spare = (overwrites or len(params) > 1) and is_weight_known  # several parameters are stacked, and so copied
         may_overwrite = is_spare and g.dtype == self.dtype and self.memory.where is NewStates.TEMPORARY
-        keys = self._keys(units, g.device)
+        keys = self._keys(params, g.device)
         mean_fits_in_g = into is None and may_overwrite and g.shape[1] == 1
-        mean_memory = g if mean_fits_in_g else _place_in(into, units)
-        plain = Proposal(units[0], g, old, new={}, keys=keys, into=mean_memory, is_usual=self._are_usual(units, g))
+        mean_memory = g if mean_fits_in_g else _view_in(into, params)
+        plain = Proposal(params[0], g, old, new={}, keys=keys, into=mean_memory, is_spike_free=self._are_usual(params, g))
         if self.is_stateless:
             return plain
-        return self._step.propose(units, plain, may_overwrite, is_weight_known, self.holds_errors)
+        return self._step.propose(params, plain, may_overwrite, is_weight_known, self.holds_errors)
 
-    def _are_usual(self, units: Sequence[Unit], g: Tensor) -> Tensor | None:
+    def _are_usual(self, params: Sequence[ParameterSlice], g: Tensor) -> Tensor | None:
         """Returns booleans ``[c, L]``; None if this run does not look for spikes."""
-        return None if self._guard is None else self._guard.are_usual(units, g)
+        return None if self._guard is None else self._guard.are_spike_free(params, g)
 
-    def _keys(self, units: Sequence[Unit], device: torch.device) -> Tensor | None:
+    def _keys(self, params: Sequence[ParameterSlice], device: torch.device) -> Tensor | None:
         if not self.compressor.is_random:
             return None
-        own = [draw_keys(self.seed, self._numbers[unit.name], int(self.exchanges), self.world.ids) for unit in units]
+        own = [draw_keys(self.seed, self._numbers[param.name], int(self.exchanges), self.world.ids) for param in params]
         return torch.stack(own).to(device, non_blocking=True)
 
     def _run(self, exchange: Exchange, lane: World, proposals: Sequence[Proposal], header: Header) -> Iterable[Delivery]:
         """Runs an exchange. If its payloads cannot say which gradients are usual, a small extra all-reduce finds that out."""
-        usual_here = [proposal.is_usual for proposal in proposals if proposal.is_usual is not None]
-        if not usual_here or exchange.marks_payloads:
+        spike_free_here = [proposal.is_spike_free for proposal in proposals if proposal.is_spike_free is not None]
+        if not spike_free_here or exchange.marks_payloads:
             return exchange.run(lane, proposals, header)
-        unmarked = [replace(proposal, is_usual=None) for proposal in proposals]
+        unmarked = [replace(proposal, is_spike_free=None) for proposal in proposals]
         deliveries = list(exchange.run(lane, unmarked, header))  # a generator communicates only when it is read
         if self._is_relayed:  # a relay cannot carry that all-reduce, so every finite gradient counts as usual
-            return [each._replace(least_header=USUAL * each.least_header.clamp(max=FINITE)) for each in deliveries]
-        return _marked_as_usual(lane, deliveries, usual_here)
+            return [each._replace(least_status=NO_SPIKE * each.least_status.clamp(max=FINITE)) for each in deliveries]
+        return _marked_as_usual(lane, deliveries, spike_free_here)
 
     def _is_kept(self, received: Delivery) -> Tensor | None:
         """Returns booleans ``[c, 1, 1, 1]``: whether each parameter's new states are stored. None stands for all."""
-        return None if self._guard is None else (received.least_header == USUAL).view(-1, 1, 1, 1)
+        return None if self._guard is None else (received.least_status == NO_SPIKE).view(-1, 1, 1, 1)
 
     def _without_a_mean(self, vectors: Sequence[Tensor], attendance: Attendance) -> Means:
         """Ends an exchange without contributors, so that :meth:`advance` changes no state."""
         self.memory.keep_kinds(list(self.memory.now))
         return Means([fresh_zeros(x[:1]) for x in vectors], torch.tensor(True, device="cpu"), attendance)
 
-    def average(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
+    def average(self, lane: World, params: Sequence[ParameterSlice], vectors: Sequence[Tensor]) -> tuple[list[Tensor], Tensor]:
         """Returns the plain means of vectors that count equally, and whether all were finite: see :meth:`exchange_plainly`."""
-        return self.exchange_plainly(lane, units, vectors)[:2]
+        return self.exchange_plainly(lane, params, vectors)[:2]
 
-    def exchange_plainly(self, lane: World, units: Sequence[Unit], vectors: Sequence[Tensor], header: Header = PLAIN) -> Means:
+    def exchange_plainly(
+        self, lane: World, params: Sequence[ParameterSlice], vectors: Sequence[Tensor], header: Header = PLAIN
+    ) -> Means:
         """Like :meth:`exchange_update`, without compression. The feedback's states begin from these means."""
-        given = dict(zip(units, vectors, strict=True))
-        order = list(units)
+        given = dict(zip(params, vectors, strict=True))
+        order = list(params)
         if self._is_relayed:  # a relay takes the message apart, and expects the order of `codecs.py`
-            order = [units[number] for numbers in by_shape(units) for number in numbers]
+            order = [params[number] for numbers in by_shape(params) for number in numbers]
         proposals = []
-        for unit in order:
-            g = given[unit][None]
-            proposals.append(Proposal(unit, g, old={}, new={}, is_usual=self._are_usual([unit], g)))
+        for param in order:
+            g = given[param][None]
+            proposals.append(Proposal(param, g, old={}, new={}, is_spike_free=self._are_usual([param], g)))
         results = list(self._run(AllReduce(), lane, proposals, header))
         attendance = results[0].attendance
         means = {}
         assert attendance is not None
         if not attendance.contributors:
             return self._without_a_mean(vectors, attendance)
-        for unit, proposal, received in zip(order, proposals, results, strict=True):
+        for param, proposal, received in zip(order, proposals, results, strict=True):
             mean = received.decode_mean(None)  # None: no memory is offered for the result
-            self._start_states(unit, proposal.x, mean, self._is_kept(received))
-            means[unit] = mean[0].clone()
-        return Means([means[unit] for unit in units], headers_are_finite([each.least_header for each in results]), attendance)
+            self._start_states(param, proposal.x, mean, self._is_kept(received))
+            means[param] = mean[0].clone()
+        return Means([means[param] for param in params], statuses_are_finite([each.least_status for each in results]), attendance)
 
-    def _start_states(self, unit: Unit, g: Tensor, mean: Tensor, is_kept: Tensor | None) -> None:
+    def _start_states(self, param: ParameterSlice, g: Tensor, mean: Tensor, is_kept: Tensor | None) -> None:
         """Lets the feedback rule set a parameter's states from its vectors ``g`` and their exact ``mean``."""
-        old = self.memory.old([unit])
-        new = {kind: state.copy_(old[kind]) for kind, state in self.memory.new([unit], old).items()}
+        old = self.memory.old([param])
+        new = {kind: state.copy_(old[kind]) for kind, state in self.memory.new([param], old).items()}
         self.feedback.start(g, mean, new)
         for kind, state in new.items():
-            self.memory.write([unit], kind, old[kind], state, is_kept)
+            self.memory.write([param], kind, old[kind], state, is_kept)
 
     def advance(self, left_out: bool | Sequence[int] = False) -> None:
         """Ends a finite step. ``left_out`` has the rows whose payloads have not counted (True: all); their local states stay."""
@@ -472,8 +475,8 @@ class CompressedMean:
         """
         if not self.holds_errors:
             return
-        for unit in self.layout.units:
-            fill_(self.memory.of(unit)["error"], ~is_zero(unit.flat(x)), CHANGED)
+        for param in self.layout.params:
+            fill_(self.memory.of(param)["error"], ~is_zero(param.flat(x)), CHANGED)
 
     def forget_errors(self) -> None:
         """Zeroes the local states. With ``holds_errors``, an error other than zero becomes a mark of :meth:`note_changes`."""
@@ -507,7 +510,7 @@ class CompressedMean:
     @property
     def wire_bytes(self) -> int:
         """The bytes that a worker sends in an exchange of all parameters."""
-        return self.exchange.wire_bytes(self._whole.units, self._size_on_the_wire)
+        return self.exchange.wire_bytes(self._whole.params, self._size_on_the_wire)
 
     @property
     def description(self) -> str:
@@ -526,14 +529,14 @@ def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tens
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
 
 
-def _marked_as_usual(lane: World, deliveries: Sequence[Delivery], usual_here: list[Tensor]) -> list[Delivery]:
-    """All-reduces the flags ``usual_here``, and gives the header ``USUAL`` to finite parameters without a spike on any worker."""
-    share_of_spikes = lane.mean((~torch.cat(usual_here)).T.float())[0]
-    usual_everywhere = (share_of_spikes == 0).split([len(flags) for flags in usual_here])
+def _marked_as_usual(lane: World, deliveries: Sequence[Delivery], spike_free_here: list[Tensor]) -> list[Delivery]:
+    """All-reduces ``spike_free_here``, and gives the status ``NO_SPIKE`` to finite parameters that have no spike anywhere."""
+    share_of_spikes = lane.mean((~torch.cat(spike_free_here)).T.float())[0]
+    usual_everywhere = (share_of_spikes == 0).split([len(flags) for flags in spike_free_here])
     marked = []
-    for delivery, is_usual in zip(deliveries, usual_everywhere, strict=True):
-        least_header = delivery.least_header.clamp(max=FINITE) * (1 + is_usual.byte())  # USUAL is twice FINITE
-        marked.append(delivery._replace(least_header=least_header))
+    for delivery, is_spike_free in zip(deliveries, usual_everywhere, strict=True):
+        least_status = delivery.least_status.clamp(max=FINITE) * (1 + is_spike_free.byte())  # NO_SPIKE is twice FINITE
+        marked.append(delivery._replace(least_status=least_status))
     return marked
 
 
@@ -542,17 +545,17 @@ def _none_kept(device: torch.device) -> Tensor:
     return torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=device)
 
 
-def _unstacked(units: Sequence[Unit], means: Tensor, copy_to: Tensor | None) -> dict[str, Tensor]:
+def _unstacked(params: Sequence[ParameterSlice], means: Tensor, copy_to: Tensor | None) -> dict[str, Tensor]:
     """Splits ``means [c, 1, d]`` by the parameters' names. With a flat vector to ``copy_to``, the results are views of that."""
-    pairs = zip(units, means, strict=True)
+    pairs = zip(params, means, strict=True)
     if copy_to is None:
-        return {unit.name: mean for unit, mean in pairs}
-    return {unit.name: unit.flat(copy_to).copy_(mean) for unit, mean in pairs}
+        return {param.name: mean for param, mean in pairs}
+    return {param.name: param.flat(copy_to).copy_(mean) for param, mean in pairs}
 
 
-def _place_in(vector: Tensor | None, units: Sequence[Unit]) -> Tensor | None:
+def _view_in(vector: Tensor | None, params: Sequence[ParameterSlice]) -> Tensor | None:
     """Returns a view ``[1, 1, d]`` of a single parameter's entries in a ``vector``; None for a stack, which has no such view."""
-    return units[0].flat(vector)[None] if vector is not None and len(units) == 1 else None
+    return params[0].flat(vector)[None] if vector is not None and len(params) == 1 else None
 
 
 class CompressedMeanConfig(Config):

@@ -21,8 +21,8 @@ from disttrain.core.random import preserved_random_state
 
 SHAPE = (64, 64)
 NUM_VECTORS = 8
-HEADER_RULE = (
-    "A payload's first byte is its header: 1 if the input was finite, and otherwise 0, which drops the update. "
+STATUS_BYTE_RULE = (
+    "A payload's first byte is its status byte: 1 if the input was finite, and otherwise 0, which drops the update. "
     "Begin the payload with header(x.isfinite().all(-1)), and count that byte in payload_bytes()"
 )
 
@@ -32,12 +32,12 @@ class Violation(NamedTuple):
     is_fatal: bool
 
 
-def check_contract(compressor: Compressor, *, needs_header: bool = False, needs_size: bool = True) -> None:
+def check_contract(compressor: Compressor, *, needs_status_byte: bool = False, needs_size: bool = True) -> None:
     """Raises a UserError, or warns once, if a user's compressor breaks the contract.
 
     Args:
         compressor: built-in ones are not tried, and neither are those that exchange by themselves and so have no payload.
-        needs_header: whether the run reads the first byte of payloads.
+        needs_status_byte: whether the run reads the first byte of payloads.
         needs_size: whether the run cuts messages by ``payload_bytes()``.
     """
     if is_built_in(compressor) or isinstance(compressor, Exchange):
@@ -47,7 +47,7 @@ def check_contract(compressor: Compressor, *, needs_header: bool = False, needs_
     try:
         with preserved_random_state(), torch.device("cpu"), torch.no_grad():
             copy = compressor.model_copy(deep=True)  # it might count its calls, or have a generator of its own
-            for violation in _violations(copy, needs_header, needs_size):
+            for violation in _violations(copy, needs_status_byte, needs_size):
                 violations.append(violation)
     except Exception as error:  # it may work only on a GPU, or only for the model's shapes
         if isinstance(error, MissingMethod) and not _has_shortcuts(compressor):
@@ -62,11 +62,11 @@ def check_contract(compressor: Compressor, *, needs_header: bool = False, needs_
     _warn_once(message)
 
 
-def _violations(compressor: Compressor, needs_header: bool, needs_size: bool) -> Iterator[Violation]:
+def _violations(compressor: Compressor, needs_status_byte: bool, needs_size: bool) -> Iterator[Violation]:
     compressor = compressor.for_shape(SHAPE)
     d = prod(SHAPE)
     drawn = torch.randn(NUM_VECTORS // 2, 1, d, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
-    headers = []
+    statuses = []
     for number, x in enumerate([*drawn, *-drawn]):  # both signs, for a payload that begins with a sign
         keys = torch.tensor([number], device="cpu") if compressor.is_random else None
         payload = compressor.encode(x, keys)
@@ -74,18 +74,18 @@ def _violations(compressor: Compressor, needs_header: bool, needs_size: bool) ->
             text = f"encode() must return a tensor of uint8, but returns {described(payload)}. Convert tensors with to_bytes()"
             yield Violation(text, is_fatal=not isinstance(payload, Tensor))
         yield from _violations_of_size(compressor, payload, d, needs_size)
-        headers.append(payload.flatten()[0].item())
+        statuses.append(payload.flatten()[0].item())
         y = compressor.decode(payload, d)
         if not isinstance(y, Tensor) or y.shape != x.shape:
             can_broadcast = isinstance(y, Tensor) and y.numel() in (1, d)
             text = f"decode() must return floats of the input's shape {list(x.shape)}, but returns {described(y)}"
             yield Violation(text, is_fatal=not can_broadcast)
 
-    wrong = [each for each in headers if each != FINITE]
+    wrong = [each for each in statuses if each != FINITE]
     if wrong:
-        # A single header of 0, in any parameter of any worker, drops the whole step.
-        drops_most_steps = needs_header and headers.count(0) >= NUM_VECTORS // 4
-        yield Violation(f"the payload of a finite vector begins with {min(wrong)}. {HEADER_RULE}", is_fatal=drops_most_steps)
+        # A single status byte of 0, in any parameter of any worker, drops the whole step.
+        drops_most_steps = needs_status_byte and statuses.count(0) >= NUM_VECTORS // 4
+        yield Violation(f"the payload of a finite vector begins with {min(wrong)}. {STATUS_BYTE_RULE}", is_fatal=drops_most_steps)
 
     with suppress(MissingMethod):  # runs that need a bound have asked for it already, in their config
         problem = problem_of_bound(compressor, d)
@@ -102,7 +102,7 @@ def _violations_of_size(compressor: Compressor, payload: Tensor, d: int, needs_s
     if payload.shape != (1, declared):
         text = (
             f"payload_bytes({d}) is {declared}, but encode() turns [1, {d}] into {list(payload.shape)}. "
-            "Keep the leading axes, and count every byte, the header too"
+            "Keep the leading axes, and count every byte, the status byte too"
         )
         yield Violation(text, is_fatal=needs_size and payload.numel() != declared)
 

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, Recurrence
 from disttrain.compression.quantize import LowBit
-from disttrain.compression.vector_passes import in_pieces
+from disttrain.compression.vector_passes import in_chunks
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.worlds.messages import Attendance
 
@@ -124,7 +124,7 @@ class EF14(Feedback):
         new["error"].zero_()
 
     def propose(self, g: Tensor, old: State, new: State) -> Tensor:
-        in_pieces(lambda out, g, error: torch.add(g, error, alpha=self.decay, out=out), new["error"], g, old["error"])
+        in_chunks(lambda out, g, error: torch.add(g, error, alpha=self.decay, out=out), new["error"], g, old["error"])
         return new["error"]
 
     def commit(self, exchanged: Exchanged, old: State, new: State) -> Tensor:

@@ -1,10 +1,11 @@
-"""The memory of error feedback: a tensor for each kind of state, in which every parameter has its place.
+"""The memory of error feedback: a tensor for each kind of state, in which every parameter has a slice.
 
 An exchange reads a parameter's *old* states, and computes *new* ones beside them. Whether it keeps those is known only when all
 workers' payloads have arrived. So the new states are usually temporaries, which live as long as the exchange of one of DDP's
 buckets. :class:`NewStates` has the other cases.
 
-A *kind* is a state's name, such as "error". A ``Unit`` describes a parameter, and c counts stacked parameters of one shape.
+A *kind* is a state's name, such as "error". A ``ParameterSlice`` describes a parameter, and c counts stacked parameters of one
+shape.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,7 +18,7 @@ from disttrain.compression.alike import stack
 from disttrain.compression.compact_error import COMPACT_KINDS
 from disttrain.compression.spikes import NORM_LIMIT
 from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 
 States = dict[str, Tensor]
 EXPENDABLE_KINDS = (NORM_LIMIT, *COMPACT_KINDS)
@@ -47,12 +48,12 @@ class FeedbackStates:
         self, layout: Layout, sizes: Sequence[Mapping[str, int]], rows: Mapping[str, int], like: Tensor, where: NewStates
     ) -> None:
         self.where = where
-        self._places: dict[str, dict[str, slice]] = {}
+        self._slices: dict[str, dict[str, slice]] = {}
         ends = dict.fromkeys(rows, 0)
-        for unit, entries in zip(layout.units, sizes, strict=True):
-            self._places[unit.name] = {}
+        for param, entries in zip(layout.params, sizes, strict=True):
+            self._slices[param.name] = {}
             for kind, size in entries.items():
-                self._places[unit.name][kind] = slice(ends[kind], ends[kind] + size)
+                self._slices[param.name][kind] = slice(ends[kind], ends[kind] + size)
                 ends[kind] += size
         dtypes = {kind: torch.uint8 if kind in COMPACT_KINDS else like.dtype for kind in rows}
         self.now = {kind: like.new_zeros(rows[kind], end, dtype=dtypes[kind]) for kind, end in ends.items()}
@@ -60,37 +61,37 @@ class FeedbackStates:
         if where is NewStates.SECOND_COPY:
             self._next = {kind: torch.zeros_like(states) for kind, states in self.now.items()}
 
-    def of(self, unit: Unit) -> States:
+    def of(self, param: ParameterSlice) -> States:
         """Returns one parameter's states: views ``[rows, entries]`` by kind."""
-        return self._views(unit, self.now)
+        return self._views(param, self.now)
 
-    def old(self, units: Sequence[Unit]) -> States:
+    def old(self, params: Sequence[ParameterSlice]) -> States:
         """Returns the states ``[c, rows, entries]`` of parameters of one shape. For several parameters, these are copies."""
-        views = [self.of(unit) for unit in units]
+        views = [self.of(param) for param in params]
         return {kind: stack([each[kind] for each in views]) for kind in views[0]}
 
-    def new(self, units: Sequence[Unit], old: Mapping[str, Tensor]) -> States:
+    def new(self, params: Sequence[ParameterSlice], old: Mapping[str, Tensor]) -> States:
         """Returns memory for new states of the kinds in ``old``. :meth:`write` stores them."""
         if self.where is NewStates.IN_PLACE:
             return dict(old)
-        if self.where is NewStates.SECOND_COPY and len(units) == 1:
-            return {kind: state[None] for kind, state in self._views(units[0], self._next).items() if kind in old}
+        if self.where is NewStates.SECOND_COPY and len(params) == 1:
+            return {kind: state[None] for kind, state in self._views(params[0], self._next).items() if kind in old}
         return {kind: fresh_empty(state) for kind, state in old.items()}
 
-    def write(self, units: Sequence[Unit], kind: str, old: Tensor, new: Tensor, is_kept: Tensor | None) -> None:
+    def write(self, params: Sequence[ParameterSlice], kind: str, old: Tensor, new: Tensor, is_kept: Tensor | None) -> None:
         """Stores the ``new`` states ``[c, rows, entries]`` of one kind where ``is_kept``, and the ``old`` ones elsewhere.
 
         ``is_kept [c, 1 or rows, k, 1]`` divides the entries into k equal blocks, and has a boolean for each. None keeps all.
         """
-        targets = [self._next[kind][:, self._places[unit.name][kind]] for unit in units]
+        targets = [self._next[kind][:, self._slices[param.name][kind]] for param in params]
         # Only a CPU looks at the mask first. On a GPU, reading it would make the host wait.
         if is_kept is not None and not (is_on_cpu(is_kept) and is_kept.all()):
-            out = targets[0][None] if len(units) == 1 else old  # for several parameters, `old` is a copy and may be reused
+            out = targets[0][None] if len(params) == 1 else old  # for several parameters, `old` is a copy and may be reused
             blocks = is_kept.shape[2], new.shape[-1] // is_kept.shape[2]
             torch.where(is_kept, new.unflatten(-1, blocks), old.unflatten(-1, blocks), out=out.unflatten(-1, blocks))
-            if len(units) > 1:
+            if len(params) > 1:
                 torch._foreach_copy_(targets, list(out))
-        elif len(units) > 1 or self.where is NewStates.TEMPORARY:  # otherwise `new` is a view of its target
+        elif len(params) > 1 or self.where is NewStates.TEMPORARY:  # otherwise `new` is a view of its target
             torch._foreach_copy_(targets, list(new))
 
     def keep_kinds(self, kinds: Sequence[str], rows: int | slice = slice(None)) -> None:
@@ -100,8 +101,8 @@ class FeedbackStates:
         for kind in kinds:
             self._next[kind][rows] = self.now[kind][rows]
 
-    def _views(self, unit: Unit, states: States) -> States:
-        return {kind: states[kind][:, place] for kind, place in self._places[unit.name].items()}
+    def _views(self, param: ParameterSlice, states: States) -> States:
+        return {kind: states[kind][:, columns] for kind, columns in self._slices[param.name].items()}
 
     def offload(self) -> None:
         """Moves the states to the CPU. No exchange may follow."""

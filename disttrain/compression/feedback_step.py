@@ -24,9 +24,9 @@ from disttrain.compression.compact_error import COMPACT_ERROR, COMPACT_KINDS, Co
 from disttrain.compression.error_feedback import Exchanged, Feedback, NoFeedback, State
 from disttrain.compression.feedback_states import FeedbackStates, NewStates, States
 from disttrain.compression.held_errors import without_resting
-from disttrain.compression.reducers import SERVER_ERROR, Delivery, Exchange, Proposal, headers_are_finite
+from disttrain.compression.reducers import SERVER_ERROR, Delivery, Exchange, Proposal, statuses_are_finite
 from disttrain.compression.vector_passes import may_be_any
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.world import World
 
 
@@ -42,7 +42,7 @@ class FeedbackStep:
     dtype: torch.dtype
 
     def propose(
-        self, units: Sequence[Unit], plain: Proposal, may_overwrite: bool, is_weight_known: bool, holds_errors: bool
+        self, params: Sequence[ParameterSlice], plain: Proposal, may_overwrite: bool, is_weight_known: bool, holds_errors: bool
     ) -> Proposal:
         """Returns a ``plain`` proposal of gradients with the rule applied, and with memory for the new states.
 
@@ -52,38 +52,43 @@ class FeedbackStep:
                 because that would count the payload as sent.
             holds_errors: whether frozen entries are sent as zeros, without their errors: see `held_errors.py`.
         """
-        unit = plain.unit
+        param = plain.param
         g = plain.x
         old = plain.old
-        if is_weight_known and self._fuses(unit):
-            new = self._memory_for_a_fused_rule(units, old, g if may_overwrite else None)
+        if is_weight_known and self._fuses(param):
+            new = self._memory_for_a_fused_rule(params, old, g if may_overwrite else None)
             return replace(plain, new=new, fused=self.feedback.recurrence)
-        new = self.memory.new(units, old)
+        new = self.memory.new(params, old)
         if isinstance(self.feedback, CompactEF14):
             x = g if may_overwrite else g.to(self.dtype, copy=True)
-            add_error_(x, old[COMPACT_ERROR], unit.shape, self.feedback.decay, self.compressor)
+            add_error_(x, old[COMPACT_ERROR], param.shape, self.feedback.decay, self.compressor)
             return replace(plain, x=x, new=new)
-        hold_back = partial(without_resting, g, unit.shape) if holds_errors else None
+        hold_back = partial(without_resting, g, param.shape) if holds_errors else None
         return replace(plain, x=self.feedback.propose(g, old, new), new=new, hold_back=hold_back)
 
-    def _fuses(self, unit: Unit) -> bool:
+    def _fuses(self, param: ParameterSlice) -> bool:
         """Whether the compressor applies the rule itself, in the passes in which it codes this parameter."""
         has_a_recurrence = self.feedback.recurrence is not None
-        return has_a_recurrence and self.dtype == torch.float32 and self.exchange.can_fuse(unit, self.world.size)
+        return has_a_recurrence and self.dtype == torch.float32 and self.exchange.can_fuse(param, self.world.size)
 
-    def _memory_for_a_fused_rule(self, units: Sequence[Unit], old: State, spare: Tensor | None) -> States:
+    def _memory_for_a_fused_rule(self, params: Sequence[ParameterSlice], old: State, spare: Tensor | None) -> States:
         """Returns memory for the new states. ``spare`` has the gradients if they may be overwritten; the new error goes there."""
         needed = dict(old)
         if self.memory.where is NewStates.TEMPORARY:
             for kind in self.feedback.shared:  # it is computed later, in the memory of the mean
                 del needed[kind]
         if spare is None or "error" not in needed:
-            return self.memory.new(units, needed)
+            return self.memory.new(params, needed)
         del needed["error"]
-        return {"error": spare} | self.memory.new(units, needed)
+        return {"error": spare} | self.memory.new(params, needed)
 
     def accept(
-        self, units: Sequence[Unit], proposal: Proposal, received: Delivery, is_kept: Tensor | None, used: Tensor | None
+        self,
+        params: Sequence[ParameterSlice],
+        proposal: Proposal,
+        received: Delivery,
+        is_kept: Tensor | None,
+        used: Tensor | None,
     ) -> Tensor:
         """Stores the new states, and returns the optimizer's gradients ``[c, 1, d]``.
 
@@ -92,7 +97,7 @@ class FeedbackStep:
         """
         if used is not None and not may_be_any(~used):
             used = None
-        store = partial(self._store, units, proposal.old, _both(is_kept, used))
+        store = partial(self._store, params, proposal.old, _both(is_kept, used))
         if proposal.fused:
             mean = self._commit_fused(proposal, received, store)
         else:
@@ -107,12 +112,12 @@ class FeedbackStep:
         rule = self.feedback
         if isinstance(rule, CompactEF14):  # first, because the mean may overwrite the proposal
             received.add_own_(proposal.x, scale=-1.0)
-            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.unit.shape, self.compressor)
+            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.param.shape, self.compressor)
         mean = received.decode_mean(proposal.into)
         # These rules' commit() only returns the mean, unless a user's subclass overrides it.
         if isinstance(rule, NoFeedback | CompactEF14) and is_built_in(rule):
             return mean
-        finite = headers_are_finite([received.least_header])
+        finite = statuses_are_finite([received.least_status])
         return rule.commit(Exchanged(mean, finite, received.add_own_, received.attendance), proposal.old, proposal.new)
 
     def _commit_fused(self, proposal: Proposal, received: Delivery, store: Callable[[State], None]) -> Tensor:
@@ -125,28 +130,28 @@ class FeedbackStep:
         store({kind: state for kind, state in new.items() if kind not in rule.local})
         return mean
 
-    def _store(self, units: Sequence[Unit], old: State, is_kept: Tensor | None, new: State) -> None:
+    def _store(self, params: Sequence[ParameterSlice], old: State, is_kept: Tensor | None, new: State) -> None:
         for kind, state in new.items():
-            mask = None if is_kept is None else self._mask_for(kind, is_kept, units[0])
-            self.memory.write(units, kind, old[kind], state, mask)
+            mask = None if is_kept is None else self._mask_for(kind, is_kept, params[0])
+            self.memory.write(params, kind, old[kind], state, mask)
 
-    def _mask_for(self, kind: str, blocks: Tensor, unit: Unit) -> Tensor:
+    def _mask_for(self, kind: str, blocks: Tensor, param: ParameterSlice) -> Tensor:
         """Returns the mask for one kind of state, from that for the equal ``blocks [c, 1, k, 1]`` of the vectors."""
         if blocks.shape[2] <= 1:
             return blocks
         if kind in COMPACT_KINDS:  # a compact error cannot be cut, so an unused parameter in it loses its error
             return blocks.any(2, keepdim=True)
         if kind == SERVER_ERROR:
-            return self._at_the_servers(blocks, unit)
+            return self._at_the_servers(blocks, param)
         return blocks
 
-    def _at_the_servers(self, used: Tensor, unit: Unit) -> Tensor:
+    def _at_the_servers(self, used: Tensor, param: ParameterSlice) -> Tensor:
         """Turns the mask ``used [c, 1, k, 1]`` into one ``[c, L, entries, 1]`` for the server errors.
 
         In ``TwoPhase``, each worker averages one part of a vector, and has such an error only for that part's entries.
         """
-        entries = used[:, 0].expand(-1, -1, unit.numel // used.shape[2]).flatten(1)
-        parts = self.compressor.parts(unit.shape, self.world.size).cut(entries)
+        entries = used[:, 0].expand(-1, -1, param.numel // used.shape[2]).flatten(1)
+        parts = self.compressor.parts(param.shape, self.world.size).cut(entries)
         return parts.narrow(1, int(self.world.positions[0]), len(self.world.positions))[..., None]
 
 

@@ -1,9 +1,9 @@
 """A compressed mean in which a group of processes, usually those of a host, sends its gradient only once.
 
 A plan joins the gradients to large *stacks*, and cuts each into a *part* for every process of the group. Under ``row_column``,
-the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. A
-process's *place* is its rank in the group. It averages its part with the same place of the other groups, by a
-:class:`CompressedMean` of its own: see `by_parts.py`. So the states of error feedback are divided among the processes.
+the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. A process's *local rank* is its
+rank in the group. It averages its part with the same local rank of the other groups, by a :class:`CompressedMean` of its own: see
+`by_parts.py`. So the states of error feedback are divided among the processes.
 
 With two phases (`reducers.py`), each group is also the *server* that averages a slice of every part, and compresses the mean.
 What that leaves out is its *server error*. The bytes that a group sends then grow neither with its members nor with the groups.
@@ -30,7 +30,7 @@ from disttrain.compression.tiles.compressor import RowColumnInTiles
 from disttrain.compression.tiles.in_place import MeanInPlace
 from disttrain.compression.tiles.plan import Tiling
 from disttrain.compression.tiles.stack import TileStack
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.part_owners import PartOwners
 from disttrain.worlds.parts import Parts
@@ -88,19 +88,19 @@ def stacking_for(
     saved like that.
     """
     compressor = config.compressor
-    shapes = {unit.name: unit.shape for unit in whole.units}
+    shapes = {param.name: param.shape for param in whole.params}
 
-    def width_of(unit: Unit) -> int | None:
+    def width_of(param: ParameterSlice) -> int | None:
         if not joins or not isinstance(compressor, RowColumn):
             return None
-        return compressor.columns_for(shapes[unit.name]) or FLAT
+        return compressor.columns_for(shapes[param.name]) or FLAT
 
     return Stacking(layout, width_of, num_parts, num_servers)
 
 
 def exchange_between(config: CompressedMeanConfig, whole: Layout, group_size: int, num_groups: int) -> Exchange:
-    """Returns the exchange between groups. It follows from the whole model, so all places take the same."""
-    parts = [Unit(unit.name, Parts.of(unit.shape, group_size).shape, 0) for unit in whole.units]
+    """Returns the exchange between groups. It follows from the whole model, so all local ranks take the same."""
+    parts = [ParameterSlice(param.name, Parts.of(param.shape, group_size).shape, 0) for param in whole.params]
     return CompressedMean(config).exchange_for(parts, num_groups, config.reducer)
 
 
@@ -129,15 +129,15 @@ def group_wire_bytes(config: CompressedMeanConfig, layout: Layout, group_size: i
     packing = packing_for(config)
     plan, exchange = _planned(config, layout, layout, group_size, group_size, num_groups, packing)
     sent = layout if group_size == 1 and packing is not Packing.TILES else plan.part_layout
-    return group_size * exchange.wire_bytes(sent.units, num_groups)
+    return group_size * exchange.wire_bytes(sent.params, num_groups)
 
 
 class GroupedMean:
     """Averages gradients by :attr:`by_parts`, and keeps the states. All workers count equally.
 
-    A real process has one place in its group, and a simulation has all. ``owners`` has the lanes of ``owners.number`` groups,
-    with ``owners.size`` processes each. The strategy uses this class in place of a :class:`CompressedMean`, so the members for
-    committing and for checkpoints have the same names.
+    A real process has one local rank in its group, and a simulation has all. ``owners`` has the lanes of ``owners.number``
+    groups, with ``owners.size`` processes each. The strategy uses this class in place of a :class:`CompressedMean`, so the
+    members for committing and for checkpoints have the same names.
 
     Attributes:
         options: the caller sets them before the first gradients of a step.
@@ -160,13 +160,15 @@ class GroupedMean:
         self._device = x.device
         self.stacking, exchange = _planned(config, layout, whole, owners.size, owners.num_parts, owners.number, packing)
         config = _for_the_stacks(config, self.stacking)
-        self.means = {place: CompressedMean(config) for place in owners.across}
-        for place, mean in self.means.items():
-            sizes = {stack.name: stack.sizes_in_a_part(self.stacking.parts(stack), place) for stack in self.stacking.stacks}
-            mean.begin(self.stacking.part_layout, owners.across[place], x.dtype, x.device, seed, exchange=exchange, joined=sizes)
-        self._first = next(iter(self.means.values()))  # answers what is equal at all places
-        # For each place and message, whether its latest exchange was finite. A message goes by the name of its first stack.
-        self._finite: dict[int, dict[str, Tensor]] = {place: {} for place in self.means}
+        self.means = {local_rank: CompressedMean(config) for local_rank in owners.across}
+        for local_rank, mean in self.means.items():
+            sizes = {stack.name: stack.sizes_in_a_part(self.stacking.parts(stack), local_rank) for stack in self.stacking.stacks}
+            mean.begin(
+                self.stacking.part_layout, owners.across[local_rank], x.dtype, x.device, seed, exchange=exchange, joined=sizes
+            )
+        self._first = next(iter(self.means.values()))  # answers what is equal at all local ranks
+        # For each local rank and message, whether its latest exchange was finite. A message goes by the name of its first stack.
+        self._finite: dict[int, dict[str, Tensor]] = {local_rank: {} for local_rank in self.means}
         self._has_copies = packing is Packing.TILES and owners.num_parts == 1
         self._by_parts = (OnCopies if self._has_copies else ByParts)(owners, self.stacking, self._across)
         self._in_place: MeanInPlace | None = None
@@ -188,20 +190,22 @@ class GroupedMean:
         """The pipeline for this step's gradients."""
         return self._in_place if self._in_place is not None and self.options.is_compressed else self._by_parts
 
-    def _across(self, place: int, units: Sequence[Unit], own: Sequence[Tensor], is_complete: bool) -> Sequence[Tensor]:
-        """Averages one place's parts over the groups. It runs as a job of the lane between them."""
-        mean = self.means[place]
-        lane = self._owners.across[place]
+    def _across(
+        self, local_rank: int, params: Sequence[ParameterSlice], own: Sequence[Tensor], is_complete: bool
+    ) -> Sequence[Tensor]:
+        """Averages one local rank's parts over the groups. It runs as a job of the lane between them."""
+        mean = self.means[local_rank]
+        lane = self._owners.across[local_rank]
         is_compressed, may_be_unused, scale = self.options
         widened = [part.to(mean.dtype) for part in own]
         vectors = widened if scale is None else [part / scale for part in widened]
         if is_compressed:
             means, finite, _ = mean.exchange_update(
-                lane, units, vectors, may_be_unused=may_be_unused, overwrites=self._has_copies, is_final=is_complete
+                lane, params, vectors, may_be_unused=may_be_unused, overwrites=self._has_copies, is_final=is_complete
             )
         else:
-            means, finite, _ = mean.exchange_plainly(lane, units, vectors)
-        self._finite[place][units[0].name] = finite
+            means, finite, _ = mean.exchange_plainly(lane, params, vectors)
+        self._finite[local_rank][params[0].name] = finite
         if scale is None:
             return means
         if is_built_in(mean.feedback):
@@ -211,7 +215,7 @@ class GroupedMean:
     def was_finite(self) -> Tensor:
         """Returns whether the step's gradients were finite in all parts. All processes must call it after the last message."""
         true = torch.ones((), dtype=torch.bool, device=self._device)
-        flags = {place: torch.stack([true, *by_message.values()]).all() for place, by_message in self._finite.items()}
+        flags = {local_rank: torch.stack([true, *by_message.values()]).all() for local_rank, by_message in self._finite.items()}
         return self._owners.holds_for_all(flags) if self._owners.inside else flags[0]
 
     def commit(self, header: Header, attendance: Attendance) -> None:
@@ -236,42 +240,42 @@ class GroupedMean:
 
     @property
     def shared(self) -> States:
-        """The states for a checkpoint that are equal on all workers. Each place has another part, so only the counter is."""
+        """The states for a checkpoint that are equal on all workers. Each local rank has another part, so only the counter is."""
         return {"exchanges": self.exchanges}
 
     @property
     def local(self) -> States:
-        """All other states, even EF21's mean estimate. A name such as "error.0" ends with the place's index in this process."""
+        """All other states, even EF21's mean estimate. The 0 in a name such as "error.0" counts this process's local ranks."""
         means = enumerate(self.means.values())
         return {f"{kind}.{index}": state for index, mean in means for kind, state in mean.states.items()}
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Resumes with another number of groups, but the same stacks. ``saved`` has each earlier worker's states, by rank."""
-        for place, mean in self.means.items():
-            peers = [without_index(each) for each in saved[place :: self._owners.size]]
+        for local_rank, mean in self.means.items():
+            peers = [without_index(each) for each in saved[local_rank :: self._owners.size]]
             for kind in mean.memory.now.keys() - set(mean.local_kinds):  # these are equal among the peers
                 mean.memory.now[kind].copy_(peers[0][kind])
             mean.adopt(peers)
 
     def take_whole(self, states: Mapping[str, Tensor]) -> None:
-        """Resumes with other stacks: gives each place its part of the ``states [1, numel]`` from :func:`whole_states`."""
+        """Resumes with other stacks: gives each local rank its part of the ``states [1, numel]`` from :func:`whole_states`."""
         self.take_states({kind: _by_name(self._layout, whole) for kind, whole in states.items()})
 
     def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
-        """Gives each place its part of ``states [1, entries]``, by kind and by parameter. Server errors are left out."""
+        """Gives each local rank its part of ``states [1, entries]``, by kind and by parameter. Server errors are left out."""
         for kind in states.keys() & self._first.memory.now.keys() - {SERVER_ERROR}:
             vectors = states[kind]
-            for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
+            for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
                 cut_up = self.stacking.parts(stack).cut(stack.read(vectors))
-                for place, mean in self.means.items():
-                    mean.memory.of(part)[kind].copy_(cut_up[:, place])
+                for local_rank, mean in self.means.items():
+                    mean.memory.of(part)[kind].copy_(cut_up[:, local_rank])
 
     # --- the states of a sharded process, by parameter -----------------------------------------------------------------
 
     def _by_parameter(self, state: Tensor) -> States:
         """Copies each parameter's entries out of a ``state``. A sharded process does not cut its stacks into parts."""
-        copies = {unit.name: state.new_empty(len(state), unit.numel, device="cpu") for unit in self._layout.units}
-        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
+        copies = {param.name: state.new_empty(len(state), param.numel, device="cpu") for param in self._layout.params}
+        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
             stack.write(copies, part.flat(state).cpu())
         return copies
 
@@ -289,7 +293,7 @@ class GroupedMean:
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         """Restores the servers' errors of :meth:`states_by_parameter`, after the other states. The stacks may have changed."""
         spread = torch.zeros(1, self.stacking.part_layout.d, dtype=self._first.dtype, device="cpu")
-        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.units, strict=True):
+        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
             part.flat(spread).copy_(stack.read(errors))
         self._first.server_errors.restore(spread)
 
@@ -306,31 +310,31 @@ def whole_states(
     rule = config.feedback
     compressor = _for_the_stacks(config, stacking).compressor
     group_size = stacking.num_parts
-    units = stacking.part_layout.units
+    params = stacking.part_layout.params
     workers = [without_index(states) for states in saved]
 
     def of_all_workers(kind: str) -> Tensor:
-        """Returns ``[groups, places, entries]``."""
+        """Returns ``[groups, local_ranks, entries]``."""
         return torch.cat([states[kind] for states in workers]).unflatten(0, (-1, group_size))
 
     kinds = [kind for kind in rule.local + rule.shared if kind not in rule.means and not is_expendable(kind)]
     kinds = [kind for kind in kinds if kind in workers[0]]  # the saved run may have had another rule
-    by_place = {kind: of_all_workers(kind)[0] if kind in rule.shared else of_all_workers(kind).mean(0) for kind in kinds}
+    by_local_rank = {kind: of_all_workers(kind)[0] if kind in rule.shared else of_all_workers(kind).mean(0) for kind in kinds}
     if SERVER_ERROR in workers[0] and "error" in kinds and not rule.means:
-        cuts = [compressor.parts(unit.shape, len(saved) // group_size) for unit in units]
-        by_unit = of_all_workers(SERVER_ERROR).transpose(0, 1).split([parts.numel for parts in cuts], dim=-1)
-        by_place["error"] += torch.cat([parts.join(errors) for parts, errors in zip(cuts, by_unit, strict=True)], dim=1)
-    wholes = {kind: state.new_empty(1, layout.numel) for kind, state in by_place.items()}
+        cuts = [compressor.parts(param.shape, len(saved) // group_size) for param in params]
+        by_param = of_all_workers(SERVER_ERROR).transpose(0, 1).split([parts.numel for parts in cuts], dim=-1)
+        by_local_rank["error"] += torch.cat([parts.join(errors) for parts, errors in zip(cuts, by_param, strict=True)], dim=1)
+    wholes = {kind: state.new_empty(1, layout.numel) for kind, state in by_local_rank.items()}
     for kind, whole in wholes.items():
         vectors = _by_name(layout, whole)
-        for stack, part in zip(stacking.stacks, units, strict=True):
-            stack.write(vectors, stacking.parts(stack).join(part.flat(by_place[kind])[None]))
+        for stack, part in zip(stacking.stacks, params, strict=True):
+            stack.write(vectors, stacking.parts(stack).join(part.flat(by_local_rank[kind])[None]))
     return wholes | {own: wholes[shared] for own, shared in rule.means.items() if shared in wholes}
 
 
 def _by_name(layout: Layout, packed: Tensor) -> States:
-    views = packed.split([unit.numel for unit in layout.units], 1)
-    return {unit.name: view for unit, view in zip(layout.units, views, strict=True)}
+    views = packed.split([param.numel for param in layout.params], 1)
+    return {param.name: view for param, view in zip(layout.params, views, strict=True)}
 
 
 def without_index(states: Mapping[str, Tensor]) -> States:

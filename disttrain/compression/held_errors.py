@@ -6,7 +6,7 @@ has stopped changing it. `zeros.py` finds these *resting* entries, and `feedback
 
 from torch import Tensor
 
-from disttrain.compression.vector_passes import fill_, fresh_zeros, in_pieces, is_at_least
+from disttrain.compression.vector_passes import fill_, fresh_zeros, in_chunks, is_at_least
 from disttrain.compression.zeros import at_rest
 
 CHANGED = 2.0**-100
@@ -23,7 +23,7 @@ def without_resting(changes: Tensor, shape: tuple[int, ...], errors: Tensor) -> 
     if resting is None:
         return errors
     sent = fresh_zeros(errors)
-    in_pieces(_hold_back_, errors, resting, sent)
+    in_chunks(_hold_back_, errors, resting, sent)
     return sent
 
 

@@ -19,7 +19,7 @@ from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.compression.grouped_mean import GroupedMean
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.compression.stacks import MessagePlan, Stack, Stacking
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.part_owners import PartOwners
 
 SERVERS_KINDS = (SERVER_ERROR, COMPACT_SERVER_ERROR)
@@ -30,15 +30,15 @@ class LaidOutStates(NamedTuple):
 
     plan: MessagePlan
     means: Mapping[int, CompressedMean]
-    units: Mapping[str, Unit]
+    params: Mapping[str, ParameterSlice]
     owners: PartOwners
 
     @classmethod
     def of(cls, mean: CompressedMean | GroupedMean, owners: PartOwners) -> "LaidOutStates":
         if isinstance(mean, GroupedMean):
-            return cls(mean.stacking, mean.means, {unit.name: unit for unit in mean.stacking.part_layout.units}, owners)
+            return cls(mean.stacking, mean.means, {param.name: param for param in mean.stacking.part_layout.params}, owners)
         each_alone = Stacking(mean.layout, lambda _: None, num_parts=1, num_servers=1)
-        return cls(each_alone, {0: mean}, {unit.name: unit for unit in mean.layout.units}, owners)
+        return cls(each_alone, {0: mean}, {param.name: param for param in mean.layout.params}, owners)
 
     def offload(self) -> None:
         """Moves the states to the CPU, so that a GPU never holds both layouts."""
@@ -47,37 +47,37 @@ class LaidOutStates(NamedTuple):
 
     def read(self, stack: Stack, kind: str, device: torch.device) -> Tensor:
         """Returns a whole stack's state as floats ``[rows, entries]``."""
-        own = torch.stack([self._read_part(stack, kind, place, device) for place in self.means], dim=1)
+        own = torch.stack([self._read_part(stack, kind, local_rank, device) for local_rank in self.means], dim=1)
         parts = own if len(self.means) == self.plan.num_parts else self.owners.inside[0].gather(own[:, 0])
         return self.plan.parts(stack).join(parts)
 
-    def _read_part(self, stack: Stack, kind: str, place: int, device: torch.device) -> Tensor:
-        mean = self.means[place]
-        unit = self.units[stack.name]
-        slices = mean.compressor.parts(unit.shape, self.owners.number)
-        held = slices if kind in SERVERS_KINDS else unit
-        state = mean.memory.of(unit)[kind].to(device)
+    def _read_part(self, stack: Stack, kind: str, local_rank: int, device: torch.device) -> Tensor:
+        mean = self.means[local_rank]
+        param = self.params[stack.name]
+        slices = mean.compressor.parts(param.shape, self.owners.number)
+        held = slices if kind in SERVERS_KINDS else param
+        state = mean.memory.of(param)[kind].to(device)
         if kind in COMPACT_KINDS:
             stored = state
             state = stored.new_zeros(len(stored), held.numel, dtype=mean.dtype)
             add_error_(state, stored, held.shape, compressor=mean.compressor)
-        return slices.join(self.owners.across[place].gather(state)) if kind in SERVERS_KINDS else state
+        return slices.join(self.owners.across[local_rank].gather(state)) if kind in SERVERS_KINDS else state
 
     def write(self, stack: Stack, kind: str, whole: Tensor) -> None:
         """The reverse of :meth:`read`."""
-        unit = self.units[stack.name]
+        param = self.params[stack.name]
         parts = self.plan.parts(stack).cut(whole)
-        for place, mean in self.means.items():
-            state = parts[:, place]
-            shape = unit.shape
+        for local_rank, mean in self.means.items():
+            state = parts[:, local_rank]
+            shape = param.shape
             if kind in SERVERS_KINDS:
                 slices = mean.compressor.parts(shape, self.owners.number)
                 state = slices.cut(state[0]).narrow(0, mean.world.rank, len(mean.world.ids))
                 shape = slices.shape
             if kind in COMPACT_KINDS:
-                store_error_(mean.memory.of(unit)[kind], state, shape, mean.compressor)
+                store_error_(mean.memory.of(param)[kind], state, shape, mean.compressor)
             else:
-                mean.memory.of(unit)[kind].copy_(state)
+                mean.memory.of(param)[kind].copy_(state)
 
 
 def move_states(old: LaidOutStates, new: LaidOutStates, device: torch.device) -> None:
@@ -91,15 +91,15 @@ def move_states(old: LaidOutStates, new: LaidOutStates, device: torch.device) ->
 def _move(kind: str, old: LaidOutStates, new: LaidOutStates, device: torch.device) -> None:
     """Reads an old stack when a new one first needs it, and keeps a parameter's state on the CPU only until it is written."""
     unread = {stack.name: stack for stack in old.plan.stacks}
-    uses = Counter(segment.unit.name for stack in new.plan.stacks for segment in stack.segments)
+    uses = Counter(segment.param.name for stack in new.plan.stacks for segment in stack.segments)
     states: dict[str, Tensor] = {}
     for stack in new.plan.stacks:
-        names = Counter(segment.unit.name for segment in stack.segments)
-        needed = [each for each in unread.values() if any(segment.unit.name in names for segment in each.segments)]
+        names = Counter(segment.param.name for segment in stack.segments)
+        needed = [each for each in unread.values() if any(segment.param.name in names for segment in each.segments)]
         for source in needed:
             whole = old.read(unread.pop(source.name), kind, device).cpu()
             for segment in source.segments:
-                states.setdefault(segment.unit.name, whole.new_empty(len(whole), segment.unit.numel))
+                states.setdefault(segment.param.name, whole.new_empty(len(whole), segment.param.numel))
             source.write(states, whole)
         new.write(stack, kind, stack.read(states).to(device))
         uses -= names

@@ -30,7 +30,7 @@ from torch import Tensor
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
 from disttrain.compression.reducers import Delivery, Exchange, Proposal, as_sent, averaged
 from disttrain.compression.zeros import may_have_zeros
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.core.products import product
 from disttrain.core.random import Stream, generator
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
@@ -65,8 +65,8 @@ class PowerSGD(Compressor, Exchange):
         """δ is about rank / √d for a square matrix, in the mean over random factors; the worst factor would see nothing."""
         return Contraction(min(1.0, self.rank / sqrt(max(1, d))))
 
-    def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
-        factors = self._factors(unit)
+    def sizes(self, param: ParameterSlice, num_workers: int) -> Mapping[str, int]:
+        factors = self._factors(param)
         return {} if factors is None else {"factor": factors.columns * factors.rank}
 
     def start(self, number: int, state: Mapping[str, Tensor], seed: int) -> None:
@@ -75,14 +75,14 @@ class PowerSGD(Compressor, Exchange):
             draw = torch.randn(state["factor"].shape, generator=generator(seed, Stream.COMPRESSION, worker=number), device="cpu")
             state["factor"].copy_(draw)
 
-    def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
+    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
         """Counts the two all-reduces of float32, without the extra messages for scattered zeros."""
         p_entries = 0
         q_entries = 0
-        for unit in units:
-            factors = self._factors(unit)
+        for param in params:
+            factors = self._factors(param)
             if factors is None:
-                p_entries += unit.numel
+                p_entries += param.numel
             else:
                 p_entries += factors.rows * factors.rank
                 q_entries += factors.columns * factors.rank
@@ -92,7 +92,7 @@ class PowerSGD(Compressor, Exchange):
         """Makes one step of the iteration. In an elastic run, a worker that misses any of its messages counts as left out."""
         # The first all-reduce averages MᵢQ of matrices, and all other parameters as they are.
         firsts = [self._first(proposal) for proposal in proposals]
-        matrices = [number for number, proposal in enumerate(proposals) if self._factors(proposal.unit) is not None]
+        matrices = [number for number, proposal in enumerate(proposals) if self._factors(proposal.param) is not None]
         announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
         means, attendance = averaged(world, announced, weighing)
         deliveries = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # final, except for matrices
@@ -120,19 +120,19 @@ class PowerSGD(Compressor, Exchange):
                 deliveries[number] = Delivery.of(mean, partial(_add_product_, p, own_q, unchanged.get(number)))
         return [delivery._replace(attendance=attendance) for delivery in deliveries]
 
-    def _factors(self, unit: Unit) -> _Factors | None:
+    def _factors(self, param: ParameterSlice) -> _Factors | None:
         """Returns the rows, columns and rank of a parameter as a matrix; None if it is sent as it is."""
-        if len(unit.shape) < 2:
+        if len(param.shape) < 2:
             return None
-        rows = unit.shape[0]
-        columns = prod(unit.shape[1:])
+        rows = param.shape[0]
+        columns = prod(param.shape[1:])
         rank = min(self.rank, rows, columns)
         return _Factors(rows, columns, rank) if rank * (rows + columns) < rows * columns else None
 
     def _first(self, proposal: Proposal) -> Tensor:
         """Returns the flat MᵢQ of this process's workers, ``[c, L, rows · rank]``, or ``[c, L, d]`` if it is sent as it is."""
         x = proposal.x.to(proposal.sum_dtype)
-        factors = self._factors(proposal.unit)
+        factors = self._factors(proposal.param)
         if factors is None:
             return x.clone()
         rows, columns, rank = factors
@@ -140,7 +140,7 @@ class PowerSGD(Compressor, Exchange):
 
     def _second(self, proposal: Proposal, mean: Tensor) -> tuple[Tensor, Tensor]:
         """Returns P ``[c, 1, rows, rank]`` from the ``mean`` of all MᵢQ, and the flat Qᵢ = MᵢᵀP of this process's workers."""
-        rows = proposal.unit.shape[0]
+        rows = proposal.param.shape[0]
         tall = mean.unflatten(-1, (rows, -1)).nan_to_num()
         nonzero_rows = tall.ne(0).any(-1, keepdim=True)
         orthonormal, triangular = torch.linalg.qr(tall)
@@ -156,7 +156,7 @@ def _announce(proposal: Proposal, first: Tensor) -> Tensor:
     """Returns the first factors, as infinity for each matrix that has zeros outside its rows and columns of zeros."""
     if not may_have_zeros(proposal.x):
         return first
-    zero = (proposal.x == 0).unflatten(-1, (proposal.unit.shape[0], -1))
+    zero = (proposal.x == 0).unflatten(-1, (proposal.param.shape[0], -1))
     scattered = zero & ~zero.all(-1, keepdim=True) & ~zero.all(-2, keepdim=True)
     return first.masked_fill(scattered.flatten(-2).any(-1, keepdim=True), torch.inf)
 

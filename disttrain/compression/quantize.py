@@ -1,6 +1,6 @@
 """Quantizers: they round every entry to an integer of few bits, and send a scale for each block of entries.
 
-:class:`Blockwise` lays out the payload, and its subclasses define the rounding. A vector of d entries is processed in *pieces* of
+:class:`Blockwise` lays out the payload, and its subclasses define the rounding. A vector of d entries is processed in *chunks* of
 m entries, so that temporaries stay small. ``keys`` are random seeds, one for each vector. `base.py` has the interface.
 """
 
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from disttrain.compression import sign_kernels, zeros
 from disttrain.compression.base import (
-    HEADER_BYTES,
+    STATUS_BYTES,
     Bound,
     Compressor,
     Contraction,
@@ -32,7 +32,7 @@ from disttrain.compression.base import (
     unpack,
     weighted_,
 )
-from disttrain.compression.vector_passes import count, is_at_least, is_on_cpu, is_zero, may_be_any, pieces
+from disttrain.compression.vector_passes import chunks, count, is_at_least, is_on_cpu, is_zero, may_be_any
 from disttrain.core import random
 
 SCALE_BYTES = 4
@@ -42,7 +42,7 @@ INT8_MAX = 127
 class Blockwise(Compressor):
     """Base of compressors with a scale for each block of entries, and an integer of few bits for each entry.
 
-    Payload: header, a float32 scale for each block, the entries' integers.
+    Payload: status byte, a float32 scale for each block, the entries' integers.
     """
 
     block: int = Field(256, ge=1)
@@ -67,48 +67,48 @@ class Blockwise(Compressor):
         raise NotImplementedError
 
     def payload_bytes(self, d: int) -> int:
-        return HEADER_BYTES + SCALE_BYTES * self._num_blocks(d) + packed_bytes(d, self.entry_bits)
+        return STATUS_BYTES + SCALE_BYTES * self._num_blocks(d) + packed_bytes(d, self.entry_bits)
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
         d = x.shape[-1]
         payload = torch.empty(*x.shape[:-1], self.payload_bytes(d), dtype=torch.uint8, device=x.device)
         scales = torch.empty(*x.shape[:-1], self._num_blocks(d), device=x.device)
-        for piece in self._begin_encoding(x, scales, payload[..., self._bytes(d, slice(0, d))]):
-            piece_scales, packed = self.quantize(x[..., piece], keys, piece.start)
-            scales[..., self._blocks(piece)] = piece_scales
-            payload[..., self._bytes(d, piece)] = packed
-        payload[..., :HEADER_BYTES] = header(scales.isfinite().all(-1))
-        payload[..., HEADER_BYTES : self._end_of_scales(d)] = to_bytes(scales)
+        for chunk in self._begin_encoding(x, scales, payload[..., self._bytes(d, slice(0, d))]):
+            chunk_scales, packed = self.quantize(x[..., chunk], keys, chunk.start)
+            scales[..., self._blocks(chunk)] = chunk_scales
+            payload[..., self._bytes(d, chunk)] = packed
+        payload[..., :STATUS_BYTES] = header(scales.isfinite().all(-1))
+        payload[..., STATUS_BYTES : self._end_of_scales(d)] = to_bytes(scales)
         return payload
 
     def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
-        """Returns the pieces that :meth:`quantize` must code. An override may fill ``scales`` and ``packed`` for the others."""
-        return pieces(x, x.shape[-1], self.block)
+        """Returns the chunks that :meth:`quantize` must code. An override may fill ``scales`` and ``packed`` for the others."""
+        return chunks(x, x.shape[-1], self.block)
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
         out = torch.empty(*payload.shape[:-1], d, device=payload.device)
-        for piece in pieces(payload, d, self.block):
-            out[..., piece] = self._decoded(payload, d, piece)
+        for chunk in chunks(payload, d, self.block):
+            out[..., chunk] = self._decoded(payload, d, chunk)
         return out
 
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
-        for piece in pieces(payload, out.shape[-1], self.block):
-            out[..., piece].add_(self._decoded(payload, out.shape[-1], piece).to(out.dtype), alpha=scale)
+        for chunk in chunks(payload, out.shape[-1], self.block):
+            out[..., chunk].add_(self._decoded(payload, out.shape[-1], chunk).to(out.dtype), alpha=scale)
 
     def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
-        for piece in pieces(payloads, out.shape[-1], self.block):
-            sums = out[..., piece]
-            decoded = self._decoded(payloads, out.shape[-1], piece).to(out.dtype)
+        for chunk in chunks(payloads, out.shape[-1], self.block):
+            sums = out[..., chunk]
+            decoded = self._decoded(payloads, out.shape[-1], chunk).to(out.dtype)
             for row in weighted_(decoded, weights).unbind(-2):
                 sums += row
 
-    def _decoded(self, payload: Tensor, d: int, piece: slice) -> Tensor:
-        """Returns the entries ``[..., piece]`` of :meth:`decode`, as a fresh tensor."""
-        blocks = self._blocks(piece)
-        m = piece.stop - piece.start
-        scales = payload[..., HEADER_BYTES + SCALE_BYTES * blocks.start : HEADER_BYTES + SCALE_BYTES * blocks.stop]
+    def _decoded(self, payload: Tensor, d: int, chunk: slice) -> Tensor:
+        """Returns the entries ``[..., chunk]`` of :meth:`decode`, as a fresh tensor."""
+        blocks = self._blocks(chunk)
+        m = chunk.stop - chunk.start
+        scales = payload[..., STATUS_BYTES + SCALE_BYTES * blocks.start : STATUS_BYTES + SCALE_BYTES * blocks.stop]
         steps = nan_unless_finite(from_bytes(scales, torch.float32) / self.levels, payload)
-        return self.scaled(payload[..., self._bytes(d, piece)], steps, m)
+        return self.scaled(payload[..., self._bytes(d, chunk)], steps, m)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
         """Returns the packed integers times their blocks' ``steps [..., blocks]``: a fresh tensor ``[..., m]``."""
@@ -124,7 +124,7 @@ class Blockwise(Compressor):
         """Reshapes ``x [..., m]``, which begins at entry ``start``, to float32 ``[..., blocks, block]``, padded with zeros.
 
         A vector shorter than a block is not padded: with thousands of simulated workers, the padding would fill the memory. A
-        longer vector's last block always is, so that its sums do not depend on where the pieces end.
+        longer vector's last block always is, so that its sums do not depend on where the chunks end.
         """
         if start == 0 and 0 < x.shape[-1] < self.block:
             return x.float().contiguous()[..., None, :]
@@ -135,16 +135,16 @@ class Blockwise(Compressor):
     def _num_blocks(self, d: int) -> int:
         return ceil_div(d, self.block)
 
-    def _blocks(self, piece: slice) -> slice:
-        return slice(piece.start // self.block, self._num_blocks(piece.stop))
+    def _blocks(self, chunk: slice) -> slice:
+        return slice(chunk.start // self.block, self._num_blocks(chunk.stop))
 
     def _end_of_scales(self, d: int) -> int:
-        return HEADER_BYTES + SCALE_BYTES * self._num_blocks(d)
+        return STATUS_BYTES + SCALE_BYTES * self._num_blocks(d)
 
-    def _bytes(self, d: int, piece: slice) -> slice:
-        """Returns where a piece's integers lie in the payload."""
+    def _bytes(self, d: int, chunk: slice) -> slice:
+        """Returns where a chunk's integers lie in the payload."""
         start = self._end_of_scales(d)
-        return slice(start + packed_bytes(piece.start, self.entry_bits), start + packed_bytes(piece.stop, self.entry_bits))
+        return slice(start + packed_bytes(chunk.start, self.entry_bits), start + packed_bytes(chunk.stop, self.entry_bits))
 
 
 @compressors.register
@@ -278,11 +278,11 @@ def _replace_(chosen: Tensor, outs: Sequence[Tensor], function: Callable[..., Se
         for out, result in zip(outs, function(*inputs), strict=True):
             out.copy_(torch.where(chosen.reshape(-1, *[1] * (out.ndim - 1)), result, out))
         return
-    places = chosen.flatten().nonzero()[:, 0]
-    if len(places):
-        results = function(*(blocks.index_select(0, places) for blocks in inputs))
+    indices = chosen.flatten().nonzero()[:, 0]
+    if len(indices):
+        results = function(*(blocks.index_select(0, indices) for blocks in inputs))
         for out, result in zip(outs, results, strict=True):
-            out[places] = result
+            out[indices] = result
 
 
 @compressors.register
@@ -302,7 +302,7 @@ class ScaledSign(OddLevels):
         return sums / self._lengths(x.shape[-1], x.device), is_at_least(x, 0)
 
     def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
-        """Codes long vectors by the C kernels, if possible. Only the pieces that have zeros are then left for torch."""
+        """Codes long vectors by the C kernels, if possible. Only the chunks that have zeros are then left for torch."""
         if not sign_kernels.serve(x, self.block):
             return super()._begin_encoding(x, scales, packed)
         with_zeros = sign_kernels.sum_and_pack(x.detach(), self.block, scales, packed)
@@ -324,7 +324,7 @@ class ScaledSign(OddLevels):
 
     def norm_of(self, payload: Tensor, d: int) -> float:
         """Reads the scales alone. A block with zeros counts as if it had none."""
-        scales = from_bytes(payload[..., HEADER_BYTES : self._end_of_scales(d)], torch.float32)
+        scales = from_bytes(payload[..., STATUS_BYTES : self._end_of_scales(d)], torch.float32)
         return float(torch.linalg.vector_norm(nan_unless_finite(scales, payload) * self._lengths(d, scales.device).sqrt()))
 
     def _is_for_kernels(self, out: Tensor, payloads: Tensor) -> bool:

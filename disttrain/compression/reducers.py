@@ -4,10 +4,10 @@ They are :class:`Gather`, :class:`TwoPhase` and :class:`AllReduce`. All paramete
 one message, but each is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked,
 ``[c, ...]``, and compressed by the same kernels. L counts the workers of this process, and d a parameter's entries.
 
-A reducer takes a :class:`Proposal` for each stack, and returns a :class:`Delivery`. A payload's first byte is its *header*: 0 if
-the vector was not finite, else ``FINITE``, or ``USUAL`` if it also was not far larger than before (`spikes.py`). These are 0, 1
-and 2, so the least of all workers' headers tells the worst case. The class ``Header`` is unrelated: it has a message's metadata,
-such as the senders' work.
+A reducer takes a :class:`Proposal` for each stack, and returns a :class:`Delivery`. A payload's first byte is its *status byte*:
+0 if the vector was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These
+are 0, 1 and 2, so the least of all workers' status bytes tells the worst case. The class ``Header`` is unrelated: it has a
+message's metadata, such as the senders' work.
 
 ``Exchange.run`` blocks, in the thread that called ``CompressedMean.exchange_update``. That is usually a lane's thread.
 """
@@ -28,7 +28,7 @@ from disttrain.compression.quantize import OddLevels
 from disttrain.compression.vector_passes import fresh_zeros
 from disttrain.compression.zeros import TINY
 from disttrain.core import random
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
 from disttrain.worlds.parts import Parts
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
@@ -42,7 +42,7 @@ SERVER_ERROR = "server_error"
 class Proposal:
     """The vectors that this process's workers want averaged, for c parameters of one shape."""
 
-    unit: Unit
+    param: ParameterSlice
     """The first of the parameters, which gives their shape."""
     x: Tensor
     """The vectors to compress, ``[c, L, d]``. ``old`` and ``new`` are their present and next states."""
@@ -56,8 +56,8 @@ class Proposal:
     """Turns ``x`` into a copy in which frozen entries are zero, so that their errors are not sent."""
     fused: Recurrence | None = None
     """With a rule here, ``x`` has the plain gradients. The compressor then applies the rule, and writes the local states."""
-    is_usual: Tensor | None = None
-    """Booleans ``[c, L]``: which payloads get the header ``USUAL``. None if the headers are not to be marked."""
+    is_spike_free: Tensor | None = None
+    """Booleans ``[c, L]``: which payloads get the status byte ``NO_SPIKE``. None if the status bytes are not to be marked."""
 
     def encoded(self, compressor: Compressor, keys: Tensor | None, view: Callable[[Tensor], Tensor] = lambda x: x) -> Tensor:
         """Returns the payloads of a ``view`` of the vectors, such as their parts."""
@@ -68,10 +68,10 @@ class Proposal:
             old = {kind: view(self.old[kind]) for kind in kinds}
             new = {kind: view(self.new[kind]) for kind in kinds}
             payloads = compressor.encode_with_feedback_(view(self.x), self.fused, old, new)
-        if self.is_usual is not None:
-            headers = payloads[..., 0]  # [c, L], or [c, L, parts]
-            shifts = self.is_usual.view(torch.uint8)
-            headers.bitwise_left_shift_(shifts if headers.dim() == 2 else shifts[..., None])  # FINITE becomes USUAL
+        if self.is_spike_free is not None:
+            statuses = payloads[..., 0]  # [c, L], or [c, L, parts]
+            shifts = self.is_spike_free.view(torch.uint8)
+            statuses.bitwise_left_shift_(shifts if statuses.dim() == 2 else shifts[..., None])  # FINITE becomes NO_SPIKE
         return payloads
 
     def to_send(self) -> Tensor:
@@ -87,8 +87,8 @@ class Proposal:
 class Delivery(NamedTuple):
     """The payloads that have arrived for one :class:`Proposal`."""
 
-    least_header: Tensor
-    """uint8 ``[c]``, equal on all workers: the least of all workers' headers for each parameter."""
+    least_status: Tensor
+    """uint8 ``[c]``, equal on all workers: the least of all workers' status bytes for each parameter."""
     decode_mean: Callable[[Tensor | None], Tensor]
     """Takes :attr:`Proposal.into`, which it may use, and returns the mean ``[c, 1, d]``. The caller may write to that."""
     add_own_: Callable[..., None]
@@ -98,7 +98,7 @@ class Delivery(NamedTuple):
 
     @classmethod
     def of(cls, mean: Tensor, add_own_: Callable[..., None], attendance: Attendance | None = None) -> "Delivery":
-        """Wraps the ``mean`` of an exchange that has summed floats. These have no headers, so the mean's finiteness gives one."""
+        """Wraps the ``mean`` of an exchange that has summed floats. These have no status byte, so it follows from the mean."""
         return cls(all_finite(mean)[:, 0].to(torch.uint8), lambda _: mean, add_own_, attendance)
 
 
@@ -112,24 +112,24 @@ class Exchange:
     local: ClassVar[tuple[str, ...]] = ()
     shared: ClassVar[tuple[str, ...]] = ()
 
-    def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
+    def sizes(self, param: ParameterSlice, num_workers: int) -> Mapping[str, int]:
         """Returns the number of entries in each of the reducer's states, for one parameter."""
         return {}
 
     def start(self, number: int, state: Mapping[str, Tensor], seed: int) -> None:
         """Initializes the states ``[rows, entries]`` of the model's parameter ``number``, once. By default, they stay zero."""
 
-    def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
+    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
         """Returns the bytes that one worker sends in an exchange of these parameters."""
         raise NotImplementedError
 
-    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
+    def can_fuse(self, param: ParameterSlice, num_workers: int) -> bool:
         """Whether the reducer takes a :attr:`Proposal.fused` rule for this parameter."""
         return False
 
     @property
     def marks_payloads(self) -> bool:
-        """Whether the reducer takes :attr:`Proposal.is_usual`. A user's compressor may expect the headers 0 and 1 alone."""
+        """Whether the reducer takes :attr:`Proposal.is_spike_free`. A user's compressor may expect only the statuses 0 and 1."""
         return False
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterable[Delivery]:
@@ -147,22 +147,22 @@ class Gather(Exchange):
 
     compressor: Compressor
 
-    def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        return all_gather_wire_bytes(sum(self.compressor.bytes_for(unit.shape) for unit in units), num_workers)
+    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
+        return all_gather_wire_bytes(sum(self.compressor.bytes_for(param.shape) for param in params), num_workers)
 
-    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
-        return self.compressor.for_shape(unit.shape).fuses_feedback
+    def can_fuse(self, param: ParameterSlice, num_workers: int) -> bool:
+        return self.compressor.for_shape(param.shape).fuses_feedback
 
     @property
     def marks_payloads(self) -> bool:
         return is_built_in(self.compressor)
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Delivery]:
-        payloads = [proposal.encoded(self.compressor.for_shape(proposal.unit.shape), proposal.keys) for proposal in proposals]
+        payloads = [proposal.encoded(self.compressor.for_shape(proposal.param.shape), proposal.keys) for proposal in proposals]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
-        runs = [run_of(proposal.unit, self.compressor, len(proposal.x)) for proposal in proposals]
+        runs = [run_of(proposal.param, self.compressor, len(proposal.x)) for proposal in proposals]
         codec = Encoded(self.compressor, runs, proposals[0].sum_dtype)
         rows, is_mean, attendance = world.exchange_update(Message(message, codec, weighing))
         if is_mean:
@@ -171,20 +171,20 @@ class Gather(Exchange):
         by_proposal = codec.split(rows) if is_mean else taken_apart(rows, payloads)
         # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
         for proposal, own, received in zip(proposals, payloads, by_proposal, strict=True):
-            decoder = codec.compressor.for_shape(proposal.unit.shape)
+            decoder = codec.compressor.for_shape(proposal.param.shape)
             # The faster decode_mean() is only for equal weights and for what encode() has made. Elastic sites may send any bytes.
             if weights is not None or world.elastic:
                 decode_mean = partial(_weighted_mean, proposal, decoder, received, weights)
             else:
                 decode_mean = partial(_plain_mean, proposal, decoder, received)
-            add_own_ = partial(self.compressor.for_shape(proposal.unit.shape).add_decoded_, payload=own)
-            yield Delivery(_least_header(received), decode_mean, add_own_, attendance)
+            add_own_ = partial(self.compressor.for_shape(proposal.param.shape).add_decoded_, payload=own)
+            yield Delivery(_least_status(received), decode_mean, add_own_, attendance)
 
 
 def _plain_mean(proposal: Proposal, decoder: Compressor, received: Tensor, into: Tensor | None) -> Tensor:
     if into is None:
-        return decoder.decode_mean(received, proposal.unit.numel, proposal.sum_dtype, out=None)[:, None]
-    decoder.decode_mean(received, proposal.unit.numel, proposal.sum_dtype, out=into[:, 0])
+        return decoder.decode_mean(received, proposal.param.numel, proposal.sum_dtype, out=None)[:, None]
+    decoder.decode_mean(received, proposal.param.numel, proposal.sum_dtype, out=into[:, 0])
     return into
 
 
@@ -224,25 +224,25 @@ class TwoPhase(Exchange):
     def marks_payloads(self) -> bool:
         return is_built_in(self.compressor) and is_built_in(self.mean_compressor)
 
-    def sizes(self, unit: Unit, num_workers: int) -> Mapping[str, int]:
-        parts = self.compressor.parts(unit.shape, num_workers)
+    def sizes(self, param: ParameterSlice, num_workers: int) -> Mapping[str, int]:
+        parts = self.compressor.parts(param.shape, num_workers)
         return dict.fromkeys(self.local, error_bytes(parts.shape, self.compressor) if self.is_compact else parts.numel)
 
-    def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        shapes = [self.compressor.parts(unit.shape, num_workers).shape for unit in units]
+    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
+        shapes = [self.compressor.parts(param.shape, num_workers).shape for param in params]
         part_bytes = sum(self.compressor.bytes_for(shape) for shape in shapes)
         mean_bytes = sum(self.mean_compressor.bytes_for(shape) for shape in shapes)
         return transpose_wire_bytes(num_workers * part_bytes, num_workers) + all_gather_wire_bytes(mean_bytes, num_workers)
 
-    def can_fuse(self, unit: Unit, num_workers: int) -> bool:
+    def can_fuse(self, param: ParameterSlice, num_workers: int) -> bool:
         """A fused rule writes the new states part by part, so the parts must be views of them, and not copies."""
-        parts = self.compressor.parts(unit.shape, num_workers)
+        parts = self.compressor.parts(param.shape, num_workers)
         return parts.are_views and self.compressor.for_shape(parts.shape).fuses_feedback
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Delivery]:
         assert weighing.work is None, "vectors are scaled before two phases"
         parts_of = partial(self.compressor.parts, count=world.size)
-        cuts = [parts_of(proposal.unit.shape) for proposal in proposals]
+        cuts = [parts_of(proposal.param.shape) for proposal in proposals]
 
         # Phase 1, an all-to-all: every server gets all workers' payloads of its part, and averages them.
         to_servers = [self._for_servers(proposal, parts) for proposal, parts in zip(proposals, cuts, strict=True)]
@@ -253,15 +253,17 @@ class TwoPhase(Exchange):
             for proposal, parts, received in zip(proposals, cuts, served, strict=True)
         ]
         for proposal, mean, received in zip(proposals, means, served, strict=True):
-            if proposal.is_usual is not None:  # only a server sees the headers of all senders, so it passes on the least
-                mean[..., 0].mul_(_least_header(received))
+            if (
+                proposal.is_spike_free is not None
+            ):  # only a server sees the status bytes of all senders, so it passes on the least
+                mean[..., 0].mul_(_least_status(received))
 
         # Phase 2, an all-gather: every worker gets all servers' compressed means.
         gathered = world.gather_parts(as_message(means), EncodedParts(self.mean_compressor, parts_of))
         from_servers = taken_apart(gathered[0], means)  # [c, size, bytes]
         for proposal, parts, own, received in zip(proposals, cuts, to_servers, from_servers, strict=True):
             decode_mean = partial(self._decode_mean, parts, received, proposal.sum_dtype)
-            yield Delivery(_least_header(received), decode_mean, partial(self._add_own_, parts, own))
+            yield Delivery(_least_status(received), decode_mean, partial(self._add_own_, parts, own))
 
     def _decode_mean(self, parts: Parts, received: Tensor, dtype: torch.dtype, into: Tensor | None) -> Tensor:
         """Joins the servers' means ``received [c, size, bytes]`` to ``[c, 1, d]``; ``size`` is the number of workers."""
@@ -311,7 +313,7 @@ class TwoPhase(Exchange):
                 is_held_back = mean == 0
             mean += proposal.old[SERVER_ERROR]
         if parts.padding and not parts.by_columns:  # resets the padding, which may have decoded to other values
-            is_real_entry = _real_entries(proposal.unit, parts, world.positions, mean.device)
+            is_real_entry = _real_entries(proposal.param, parts, world.positions, mean.device)
             mean.mul_(is_real_entry).add_(~is_real_entry, alpha=_padding_value(self.mean_compressor))
             if is_held_back is not None:
                 is_held_back = is_held_back & is_real_entry
@@ -323,22 +325,22 @@ class TwoPhase(Exchange):
 
     def _add_own_(self, parts: Parts, sent: Tensor, out: Tensor, scale: float) -> None:
         decoder = self.compressor.for_shape(parts.shape)
-        if parts.are_views and decoder.fuses_feedback:  # such a compressor decodes in pieces, without a large temporary
+        if parts.are_views and decoder.fuses_feedback:  # such a compressor decodes in chunks, without a large temporary
             decoder.add_decoded_(parts.cut(out), sent, scale)
         else:
             out.add_(parts.join(decoder.decode(sent, parts.numel)).to(out.dtype), alpha=scale)
 
 
-def _least_header(payloads: Tensor) -> Tensor:
-    """Returns the least header ``[...]`` of n senders' ``payloads [..., n, bytes]``; ``FINITE`` if a round has no sender."""
+def _least_status(payloads: Tensor) -> Tensor:
+    """Returns the least status byte ``[...]`` of n senders' ``payloads [..., n, bytes]``; ``FINITE`` if a round has no sender."""
     return payloads[..., 0].amin(-1) if payloads.shape[-2] else payloads.new_ones(payloads.shape[:-2])
 
 
-def _real_entries(unit: Unit, parts: Parts, servers: Tensor, device: torch.device) -> Tensor:
+def _real_entries(param: ParameterSlice, parts: Parts, servers: Tensor, device: torch.device) -> Tensor:
     """Returns booleans ``[L, entries of a part]`` for the ``servers [L]``: False in the padding after the parameter's end."""
     entries = torch.arange(parts.numel, device=device)
     starts = servers.to(device, non_blocking=True)[:, None] * parts.numel
-    return starts + entries < unit.numel
+    return starts + entries < param.numel
 
 
 def _padding_value(compressor: Compressor) -> float:
@@ -349,8 +351,8 @@ def _padding_value(compressor: Compressor) -> float:
 class AllReduce(Exchange):
     """The plain mean, for the identity, whose payloads may be summed, and for every step of a warm-up."""
 
-    def wire_bytes(self, units: Sequence[Unit], num_workers: int) -> int:
-        return all_reduce_wire_bytes(4 * sum(unit.numel for unit in units), num_workers)
+    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
+        return all_reduce_wire_bytes(4 * sum(param.numel for param in params), num_workers)
 
     def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Delivery]:
         own = [proposal.to_send().to(proposal.sum_dtype, copy=True) for proposal in proposals]
@@ -378,12 +380,12 @@ def as_message(parts: Sequence[Tensor]) -> Tensor:
 
 def taken_apart(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """The reverse of :func:`as_message`: views of ``message [..., total]``, each ``[c, ..., b]`` as in ``like``."""
-    places = message.split([len(part) * part.shape[-1] for part in like], dim=-1)
-    return [place.unflatten(-1, (len(part), -1)).movedim(-2, 0) for place, part in zip(places, like, strict=True)]
+    views = message.split([len(part) * part.shape[-1] for part in like], dim=-1)
+    return [view.unflatten(-1, (len(part), -1)).movedim(-2, 0) for view, part in zip(views, like, strict=True)]
 
 
-def headers_are_finite(least_headers: Sequence[Tensor]) -> Tensor:
-    """Returns whether no payload's header is 0, as a boolean on the device. The cases of length 1 only save kernel launches."""
-    joined = least_headers[0] if len(least_headers) == 1 else torch.cat(list(least_headers))
+def statuses_are_finite(least_statuses: Sequence[Tensor]) -> Tensor:
+    """Returns whether no status byte is 0, as a boolean on the device. The cases of length 1 only save kernel launches."""
+    joined = least_statuses[0] if len(least_statuses) == 1 else torch.cat(list(least_statuses))
     least = joined[0] if len(joined) == 1 else joined.amin()
     return least != 0

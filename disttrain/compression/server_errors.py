@@ -31,13 +31,13 @@ class ServerErrors:
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Joins the errors that all earlier workers have ``saved``, and takes the parts that this process serves now."""
-        cuts = [self.compressor.parts(unit.shape, len(saved)) for unit in self.layout.units]
-        by_unit = torch.cat([each[SERVER_ERROR] for each in saved]).split([parts.numel for parts in cuts], dim=1)
-        for unit, parts, errors in zip(self.layout.units, cuts, by_unit, strict=True):
-            state = self.memory.of(unit)
+        cuts = [self.compressor.parts(param.shape, len(saved)) for param in self.layout.params]
+        by_param = torch.cat([each[SERVER_ERROR] for each in saved]).split([parts.numel for parts in cuts], dim=1)
+        for param, parts, errors in zip(self.layout.params, cuts, by_param, strict=True):
+            state = self.memory.of(param)
             whole = parts.join(errors)
             if SERVER_ERROR in state:
-                state[SERVER_ERROR].copy_(self.compressor.parts(unit.shape, self.world.size).cut(whole)[self.world.positions])
+                state[SERVER_ERROR].copy_(self.compressor.parts(param.shape, self.world.size).cut(whole)[self.world.positions])
             else:  # payloads are gathered now: every worker adds it to its own error
                 state["error"].add_(whole.to(state["error"].device))
 
@@ -47,9 +47,9 @@ class ServerErrors:
         A sharded worker saves it in this form, which does not depend on how the parameters are cut.
         """
         spread = torch.zeros(1, self.layout.d, dtype=self.dtype, device="cpu")
-        for unit in self.layout.units:
-            parts = self.compressor.parts(unit.shape, self.world.size)
-            unit.flat(spread).copy_(parts.alone(self.memory.of(unit)[SERVER_ERROR].cpu(), self.world.rank))
+        for param in self.layout.params:
+            parts = self.compressor.parts(param.shape, self.world.size)
+            param.flat(spread).copy_(parts.alone(self.memory.of(param)[SERVER_ERROR].cpu(), self.world.rank))
         return spread
 
     def restore(self, spread: Tensor) -> None:
@@ -58,11 +58,11 @@ class ServerErrors:
         The errors of entries that this worker no longer serves go into its own error feedback, and so are sent with its
         gradients.
         """
-        for unit in self.layout.units:
-            states = self.memory.of(unit)
-            rest = unit.flat(spread)
+        for param in self.layout.params:
+            states = self.memory.of(param)
+            rest = param.flat(spread)
             if SERVER_ERROR in states:
-                parts = self.compressor.parts(unit.shape, self.world.size)
+                parts = self.compressor.parts(param.shape, self.world.size)
                 own = parts.cut(rest)[:, self.world.rank]
                 states[SERVER_ERROR].copy_(own)
                 rest = rest - parts.alone(own, self.world.rank)

@@ -15,10 +15,10 @@ typedef uint32_t Words __attribute__((vector_size(32)));
 typedef union { uint32_t bits; float value; } Scale;
 
 static void add_signs(float *out, const uint8_t *packed, int64_t length, float size) {
-    const Words places = {1, 2, 4, 8, 16, 32, 64, 128};
+    const Words masks = {1, 2, 4, 8, 16, 32, 64, 128};
     const Scale scale = {.value = size};
     for (int64_t byte = 0; byte < length / 8; byte++) {
-        const Words negative = (Words)((places & packed[byte]) == 0) & SIGN_BIT;
+        const Words negative = (Words)((masks & packed[byte]) == 0) & SIGN_BIT;
         ((Floats *)out)[byte] += (Floats)(negative ^ scale.bits);
     }
     for (int64_t entry = length / 8 * 8; entry < length; entry++)
@@ -27,12 +27,12 @@ static void add_signs(float *out, const uint8_t *packed, int64_t length, float s
 
 /* A block with zeros has two bits for every second entry: whether it moves, and whether upwards. */
 static void add_half(float *out, const uint8_t *packed, int64_t length, float size, int64_t offset) {
-    const Words places = {1, 0, 4, 0, 16, 0, 64, 0};
+    const Words masks = {1, 0, 4, 0, 16, 0, 64, 0};
     const Scale scale = {.value = size};
     const int64_t num_bytes = length < offset ? 0 : (length - offset) / 8;
     for (int64_t byte = 0; byte < num_bytes; byte++) {
-        const Words moves = (Words)((places & packed[byte]) != 0);
-        const Words negative = (Words)((places << 1 & packed[byte]) == 0) & SIGN_BIT;
+        const Words moves = (Words)((masks & packed[byte]) != 0);
+        const Words negative = (Words)((masks << 1 & packed[byte]) == 0) & SIGN_BIT;
         ((Floats *)(out + offset))[byte] += (Floats)((negative ^ scale.bits) & moves);
     }
     const float levels[4] = {0, -size, 0, size};
@@ -47,7 +47,7 @@ void add_decoded(float *out, int64_t d, int64_t block, const uint8_t *payloads, 
         for (int64_t sender = 0; sender < n; sender++) {
             const uint8_t *payload = payloads + sender * stride, *packed = payload + 1 + 4 * num_blocks + start / 8;
             Scale scale = {.value = __builtin_nanf("")};
-            if (payload[0]) /* the header: the input was finite */
+            if (payload[0]) /* the status byte: the input was finite */
                 __builtin_memcpy(&scale, payload + 1 + 4 * number, 4);
             if (scale.bits & SIGN_BIT && __builtin_isfinite(scale.value)) {
                 const Scale size = {.bits = scale.bits & ~(SIGN_BIT | OFFSET_BITS)};

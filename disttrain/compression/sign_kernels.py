@@ -16,7 +16,7 @@ from torch import Tensor
 
 from disttrain.compression.base import ceil_div
 from disttrain.compression.native import compiled_library
-from disttrain.compression.vector_passes import is_on_cpu, pieces
+from disttrain.compression.vector_passes import chunks, is_on_cpu
 
 LEAST_ENTRIES = 2**17
 """For shorter vectors, compiling does not pay."""
@@ -48,24 +48,24 @@ def sum_and_pack(x: Tensor, block: int, sums: Tensor, packed: Tensor) -> list[sl
     Returns the slices of the d entries in which any vector has a zero. The caller codes these again: see `zeros.py`.
     """
     loops = library()
-    cuts = list(pieces(x, x.shape[-1], block))
+    cuts = list(chunks(x, x.shape[-1], block))
     assert loops is not None
-    buffer = x.new_empty(ceil_div(cuts[0].stop, block), block)  # for one piece; the first is the longest
+    buffer = x.new_empty(ceil_div(cuts[0].stop, block), block)  # for one chunk; the first is the longest
     has_zeros = [False] * len(cuts)
     for index in np.ndindex(*x.shape[:-1]):
         row_address = x[index].data_ptr()
         signs_address = packed[index].data_ptr()
-        sums_by_piece = sums[index].split(len(buffer))
-        for number, piece in enumerate(cuts):
-            length = piece.stop - piece.start
+        sums_by_chunk = sums[index].split(len(buffer))
+        for number, chunk in enumerate(cuts):
+            length = chunk.stop - chunk.start
             magnitudes = buffer
             if length < buffer.numel():
                 magnitudes = buffer[: ceil_div(length, block)]
                 magnitudes[-1] = 0  # the entries after the end
             # split() writes the magnitudes and the signs. An entry has 4 bytes, and a byte has 8 signs.
-            has_zero = loops.split(row_address + 4 * piece.start, length, magnitudes.data_ptr(), signs_address + piece.start // 8)
+            has_zero = loops.split(row_address + 4 * chunk.start, length, magnitudes.data_ptr(), signs_address + chunk.start // 8)
             has_zeros[number] |= bool(has_zero)
-            torch.sum(magnitudes, -1, out=sums_by_piece[number])
+            torch.sum(magnitudes, -1, out=sums_by_chunk[number])
     return list(compress(cuts, has_zeros))
 
 

@@ -1,14 +1,14 @@
 """Sparsifiers: they keep the largest entries of a vector, the largest of each block, or randomly drawn ones.
 
 The kept entries are a vector themselves, which another compressor encodes. A payload is that compressor's payload, followed by
-the entries' *places*, that is, their indices. Its first byte, the *header*, says whether the whole vector was finite.
+the entries' *indices*, that is, their indices. Its first byte, the *status byte*, says whether the whole vector was finite.
 
 ``keys`` are random seeds, one for each vector. `base.py` defines the error bounds: ``Contraction`` with δ, ``Variance`` with ω.
 
-**Places** are sent in ascending order, by the code of Elias ("Efficient Storage and Retrieval by Content and Address of Static
-Files", Journal of the ACM 1974) and Fano. The low bits of a place, which are nearly random, are sent as they are. The high bits
-become a single 1 in a row of zeros: bit ``(place >> low) + i`` is that of the i-th place. The length is fixed, and at most two
-bits a place above that of the best code.
+**Indices** are sent in ascending order, by the code of Elias ("Efficient Storage and Retrieval by Content and Address of Static
+Files", Journal of the ACM 1974) and Fano. The low bits of a index, which are nearly random, are sent as they are. The high bits
+become a single 1 in a row of zeros: bit ``(index >> low) + i`` is that of the i-th index. The length is fixed, and at most two
+bits a index above that of the best code.
 """
 
 import math
@@ -82,51 +82,51 @@ class Sparsifier(Compressor):
         return min(d, max(1, round(self.ratio * d)))
 
     def select(self, x: Tensor) -> Tensor:
-        """Returns the places of the kept entries of ``[..., d]`` in ascending order, int64 ``[..., kept(d)]``."""
+        """Returns the indices of the kept entries of ``[..., d]`` in ascending order, int64 ``[..., kept(d)]``."""
         raise NotImplementedError
 
     def keep(self, x: Tensor, keys: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Returns the kept entries ``[..., kept(d)]`` of ``[..., d]``, and their encoded places ``[..., places_bytes(d)]``."""
-        places = self.select(x)
-        return x.gather(-1, places), encode_places(places, x.shape[-1])
+        """Returns the kept entries ``[..., kept(d)]`` of ``[..., d]``, and their encoded indices ``[..., index_bytes(d)]``."""
+        indices = self.select(x)
+        return x.gather(-1, indices), encode_indices(indices, x.shape[-1])
 
-    def places_bytes(self, d: int) -> int:
-        return packed_bytes(sum(_places_bits(self.kept(d), d)), 1)
+    def index_bytes(self, d: int) -> int:
+        return packed_bytes(sum(_index_bits(self.kept(d), d)), 1)
 
-    def places(self, part: Tensor, d: int) -> Tensor:
-        """Decodes the ``part`` of a payload after the values to its places: int64 ``[..., kept(d)]``, all different."""
-        return decode_places(part, self.kept(d), d)
+    def indices(self, part: Tensor, d: int) -> Tensor:
+        """Decodes the ``part`` of a payload after the values to its indices: int64 ``[..., kept(d)]``, all different."""
+        return decode_indices(part, self.kept(d), d)
 
     def kept_bound(self, d: int) -> Bound:
         """Returns the error bound if the kept values were sent exactly."""
         return Contraction(self.kept(d) / d if d else 1.0)
 
     def payload_bytes(self, d: int) -> int:
-        return self.coder.payload_bytes(self.kept(d)) + self.places_bytes(d)
+        return self.coder.payload_bytes(self.kept(d)) + self.index_bytes(d)
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
-        kept, places = self.keep(x, keys)  # magnitudes rank NaN first, so entries that are not finite are always kept
+        kept, indices = self.keep(x, keys)  # magnitudes rank NaN first, so entries that are not finite are always kept
         # Selection and random rounding must be independent, so the values get keys of their own.
         values_keys = None if keys is None else random.key(0, random.Stream.COMPRESSION, keys)
-        return torch.cat([self.coder.encode(kept, values_keys), places], dim=-1)
+        return torch.cat([self.coder.encode(kept, values_keys), indices], dim=-1)
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
-        values, places = self._unpacked(payload, d)
+        values, indices = self._unpacked(payload, d)
         elsewhere = torch.where(is_finite(payload), 0.0, torch.nan).to(values.dtype)
-        return elsewhere[..., None].repeat_interleave(d, -1).scatter_(-1, places, values)
+        return elsewhere[..., None].repeat_interleave(d, -1).scatter_(-1, indices, values)
 
     def add_decoded_(self, out: Tensor, payload: Tensor, scale: float = 1.0) -> None:
-        values, places = self._unpacked(payload, out.shape[-1])
-        out.scatter_add_(-1, places, values.to(out.dtype).mul_(scale))
+        values, indices = self._unpacked(payload, out.shape[-1])
+        out.scatter_add_(-1, indices, values.to(out.dtype).mul_(scale))
 
     def add_decoded_mean_(self, out: Tensor, payloads: Tensor, weights: Sequence[float] | None = None) -> None:
-        values, places = self._unpacked(payloads, out.shape[-1])
+        values, indices = self._unpacked(payloads, out.shape[-1])
         values = weighted_(values.to(out.dtype), weights)
         if payloads.device.type == "cpu":  # one thread adds a row's entries in their order
-            out.scatter_add_(-1, places.flatten(-2), values.flatten(-2))
+            out.scatter_add_(-1, indices.flatten(-2), values.flatten(-2))
             return
         for sender in range(payloads.shape[-2]):  # a GPU adds in any order, but no two entries of one sender meet
-            out.scatter_add_(-1, places[..., sender, :], values[..., sender, :])
+            out.scatter_add_(-1, indices[..., sender, :], values[..., sender, :])
 
     def bound(self, d: int) -> Bound:
         """Combines the bound of the selection with that of the kept values' compressor."""
@@ -141,7 +141,7 @@ class Sparsifier(Compressor):
 
     def _unpacked(self, payload: Tensor, d: int) -> tuple[Tensor, Tensor]:
         num_bytes = self.coder.payload_bytes(self.kept(d))
-        return self.coder.decode(payload[..., :num_bytes], self.kept(d)), self.places(payload[..., num_bytes:], d)
+        return self.coder.decode(payload[..., :num_bytes], self.kept(d)), self.indices(payload[..., num_bytes:], d)
 
 
 @compressors.register
@@ -191,11 +191,11 @@ class BlockTopK(Sparsifier):
     def select(self, x: Tensor) -> Tensor:
         d = x.shape[-1]
         tail = x.shape[-1] % self.block
-        places = _largest(x[..., : d - tail].unflatten(-1, (-1, self.block)), self.k)
-        places = places.add_(torch.arange(0, d - tail, self.block, device=x.device)[:, None]).flatten(-2)
+        indices = _largest(x[..., : d - tail].unflatten(-1, (-1, self.block)), self.k)
+        indices = indices.add_(torch.arange(0, d - tail, self.block, device=x.device)[:, None]).flatten(-2)
         if tail == 0:
-            return places
-        return torch.cat([places, _largest(x[..., d - tail :], min(self.k, tail)) + (d - tail)], dim=-1)
+            return indices
+        return torch.cat([indices, _largest(x[..., d - tail :], min(self.k, tail)) + (d - tail)], dim=-1)
 
     def kept_bound(self, d: int) -> Bound:
         return Contraction(min(1.0, self.k / max(1, min(self.block, d))))  # tight when a block's entries have one magnitude
@@ -203,7 +203,7 @@ class BlockTopK(Sparsifier):
 
 @compressors.register
 class RandK(Sparsifier):
-    """Randomly drawn entries, whose places need not be sent.
+    """Randomly drawn entries, whose indices need not be sent.
 
     The payload has the draw's key, eight bytes, instead.
     """
@@ -218,54 +218,54 @@ class RandK(Sparsifier):
         if self.unbiased and self.values not in ("fp64", "fp32", "qsgd"):
             raise ValueError(f"unbiased=true needs values that are exact or unbiased: fp32 or qsgd, not {self.values}")
 
-    def places_bytes(self, d: int) -> int:
+    def index_bytes(self, d: int) -> int:
         return KEY_BYTES
 
     def keep(self, x: Tensor, keys: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Returns the drawn entries, and the key in place of their places. :meth:`places` repeats the draw from it."""
+        """Returns the drawn entries, and the key in place of their indices. :meth:`indices` repeats the draw from it."""
         keys = needed(keys, self)  # raises if there are none
         kept = x.gather(-1, self._draw(keys, x.shape[-1]))
-        bad = ~all_finite(x)[..., None]  # a draw may miss an entry that is not finite; the header must not
+        bad = ~all_finite(x)[..., None]  # a draw may miss an entry that is not finite; the status byte must not
         if self.unbiased:  # in float16 the product might overflow, and be rounded
             kept = kept.to(torch.promote_types(x.dtype, torch.float32)) * (x.shape[-1] / max(1, kept.shape[-1]))
         return kept.masked_fill(bad, torch.nan), to_bytes(keys[..., None])
 
-    def places(self, part: Tensor, d: int) -> Tensor:
+    def indices(self, part: Tensor, d: int) -> Tensor:
         return self._draw(from_bytes(part, torch.int64)[..., 0], d)
 
     def kept_bound(self, d: int) -> Bound:
         return Variance(d / self.kept(d) - 1) if self.unbiased and d else super().kept_bound(d)
 
     def _draw(self, keys: Tensor, d: int) -> Tensor:
-        """Returns ascending places ``[..., kept(d)]``: each entry gets a random hash, and those with the largest are kept."""
+        """Returns ascending indices ``[..., kept(d)]``: each entry gets a random hash, and those with the largest are kept."""
         # Hashes have 63 bits, so ties, which topk may break in any way, practically never happen.
         if d <= DRAWN_AT_ONCE or not keys.numel():
             return random.bits(keys, d).topk(self.kept(d), dim=-1, sorted=False).indices.sort(-1).values
         if keys.dim():
             return torch.stack([self._draw(key, d) for key in keys])
-        draws, places = _likely_draws(keys, d, self.kept(d))
-        return places[draws.topk(self.kept(d), sorted=False).indices].sort().values
+        draws, indices = _likely_draws(keys, d, self.kept(d))
+        return indices[draws.topk(self.kept(d), sorted=False).indices].sort().values
 
 
 def _likely_draws(key: Tensor, d: int, k: int) -> tuple[Tensor, Tensor]:
-    """Returns at least k of the largest of d random numbers, and their places. topk is faster on these than on all d."""
+    """Returns at least k of the largest of d random numbers, and their indices. topk is faster on these than on all d."""
     expected = min(d, k + 8 * math.sqrt(k) + 16)  # fewer than k would be eight standard deviations off
     while True:
         threshold = 2**63 - int(2**63 * (expected / d))
         draws = []
-        places = []
+        indices = []
         for start in range(0, d, DRAWN_AT_ONCE):
             hashes = random.bits(key, min(DRAWN_AT_ONCE, d - start), start)
             large = (hashes >= threshold).nonzero()[:, 0]
             draws.append(hashes[large])
-            places.append(large + start)
+            indices.append(large + start)
         if sum(len(each) for each in draws) >= k:
-            return torch.cat(draws), torch.cat(places)
+            return torch.cat(draws), torch.cat(indices)
         expected = d  # too few have passed, so the second try takes all
 
 
 def _largest(x: Tensor, k: int) -> Tensor:
-    """Returns the places of the k entries of largest magnitude of ``[..., c]``, in ascending order: ``[..., k]``."""
+    """Returns the indices of the k entries of largest magnitude of ``[..., c]``, in ascending order: ``[..., k]``."""
     magnitudes = x.abs()
     if k == 1 and not x.numel():
         return x.new_empty(*x.shape[:-1], 1, dtype=torch.int64)
@@ -274,8 +274,8 @@ def _largest(x: Tensor, k: int) -> Tensor:
     return magnitudes.topk(k, dim=-1, sorted=False).indices.sort(-1).values
 
 
-def _places_bits(k: int, d: int) -> tuple[int, int]:
-    """Returns the bits that k places below d need: for their low parts, and for their high parts."""
+def _index_bits(k: int, d: int) -> tuple[int, int]:
+    """Returns the bits that k indices below d need: for their low parts, and for their high parts."""
     low = _low_bits(k, d)
     return k * low, k + (d >> low)
 
@@ -284,24 +284,24 @@ def _low_bits(k: int, d: int) -> int:
     return int(math.log2(d / k)) if k else 0
 
 
-def encode_places(places: Tensor, d: int) -> Tensor:
-    """Codes ascending ``places [..., k]`` below d as uint8 ``[..., bytes]``."""
-    k = places.shape[-1]
+def encode_indices(indices: Tensor, d: int) -> Tensor:
+    """Codes ascending ``indices [..., k]`` below d as uint8 ``[..., bytes]``."""
+    k = indices.shape[-1]
     low = _low_bits(k, d)
-    lows = (places[..., None] >> torch.arange(low, device=places.device)) & 1
-    highs = places.new_zeros(*places.shape[:-1], _places_bits(k, d)[1], dtype=torch.uint8)
-    highs.scatter_(-1, (places >> low).add_(torch.arange(k, device=places.device)), 1)
+    lows = (indices[..., None] >> torch.arange(low, device=indices.device)) & 1
+    highs = indices.new_zeros(*indices.shape[:-1], _index_bits(k, d)[1], dtype=torch.uint8)
+    highs.scatter_(-1, (indices >> low).add_(torch.arange(k, device=indices.device)), 1)
     return pack(torch.cat([lows.flatten(-2).to(torch.uint8), highs], dim=-1), 1)
 
 
-def decode_places(coded: Tensor, k: int, d: int) -> Tensor:
-    """The reverse of :func:`encode_places`: int64 ``[..., k]``."""
+def decode_indices(coded: Tensor, k: int, d: int) -> Tensor:
+    """The reverse of :func:`encode_indices`: int64 ``[..., k]``."""
     low = _low_bits(k, d)
-    sizes = _places_bits(k, d)
+    sizes = _index_bits(k, d)
     lows, highs = unpack(coded, sum(sizes), 1).split(sizes, dim=-1)
     # The position of the i-th 1 is scattered to slot i. Those of the zeros go to an extra slot k, which is dropped.
     slots = torch.where(highs > 0, highs.cumsum(-1) - 1, k)
     positions = torch.arange(sizes[1], device=coded.device).expand_as(slots)
-    places = slots.new_zeros(*slots.shape[:-1], k + 1).scatter_(-1, slots, positions)[..., :k]
-    places = (places - torch.arange(k, device=coded.device)) << low
-    return places.add_((lows.unflatten(-1, (k, low)).long() << torch.arange(low, device=coded.device)).sum(-1))
+    indices = slots.new_zeros(*slots.shape[:-1], k + 1).scatter_(-1, slots, positions)[..., :k]
+    indices = (indices - torch.arange(k, device=coded.device)) << low
+    return indices.add_((lows.unflatten(-1, (k, low)).long() << torch.arange(low, device=coded.device)).sum(-1))

@@ -1,11 +1,11 @@
 """Finds gradients that are far larger than usual, so that they enter no state of error feedback.
 
 A loop clips or skips such a spike after the exchange. A state that had taken it in would bring it back for dozens of steps, and
-estimates would keep its rounding error for ever. So a spike is sent like any gradient, but the header of its payload says that it
-is not usual. All workers then leave that parameter's states as they are, as they do if a gradient is not finite.
+estimates would keep its rounding error for ever. So a spike is sent like any gradient, but the status byte of its payload marks
+it. All workers then leave that parameter's states as they are, as they do if a gradient is not finite.
 
 Each worker has a limit for the norm of each parameter's gradient. A gradient of zeros, as of an unused parameter, leaves it
-unchanged. The first gradient that is not zero sets it, and so counts as usual at any size below :data:`LARGEST_NORM`.
+unchanged. The first gradient that is not zero sets it, and so is no spike at any size below :data:`LARGEST_NORM`.
 
 In ordinary training, a parameter with a small gradient now and then has one of twenty times its norm. No loop clips that. So a
 gradient may exceed its limit by a factor of up to :data:`LEEWAY`, as long as it stays below the recent norm of all parameters
@@ -18,7 +18,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 
 NORM_LIMIT = "norm_limit"
 """The name of the state."""
@@ -28,7 +28,7 @@ LEEWAY = 10.0
 """The factor by which a small gradient may exceed its limit."""
 FASTEST_FALL = 0.9
 FASTEST_RISE = 2.0
-"""The factors by which a limit can change in a step. Gradients that grow a thousandfold for good are usual after seven steps."""
+"""The factors by which a limit can change in a step. Gradients that grow a thousandfold for good pass after seven steps."""
 LARGEST_NORM = 1e15
 """The sums and squares of states stay finite below it."""
 
@@ -37,20 +37,20 @@ class SpikeGuard:
     """Keeps the ``limits [L, parameters]`` of this process's L workers. Zero stands for a limit that is not set yet."""
 
     def __init__(self, layout: Layout, rows: int, like: Tensor) -> None:
-        self.limits = like.new_zeros(rows, len(layout.units))
-        self._columns = {unit.name: column for column, unit in enumerate(layout.units)}
+        self.limits = like.new_zeros(rows, len(layout.params))
+        self._columns = {param.name: column for column, param in enumerate(layout.params)}
         self._norms: dict[str, Tensor] = {}  # this step's norms [L], by a parameter's name
         self._widened: tuple[int, Tensor] | None = None  # the cache of _with_leeway(), after the `_version` of its limits
 
-    def are_usual(self, units: Sequence[Unit], gradients: Tensor) -> Tensor:
+    def are_spike_free(self, params: Sequence[ParameterSlice], gradients: Tensor) -> Tensor:
         """Returns booleans ``[c, L]`` for the ``gradients [c, L, d]`` of c parameters, without waiting for a GPU."""
         norms = torch.linalg.vector_norm(gradients, dim=-1, dtype=self.limits.dtype)
-        self._norms.update(zip([unit.name for unit in units], norms, strict=True))
+        self._norms.update(zip([param.name for param in params], norms, strict=True))
         widened = self._with_leeway()
-        own = [widened[:, self._columns[unit.name]] for unit in units]
+        own = [widened[:, self._columns[param.name]] for param in params]
         limits = own[0][None] if len(own) == 1 else torch.stack(own)
-        are_usual: Tensor = norms <= limits  # which is false for NaN
-        return are_usual
+        are_spike_free: Tensor = norms <= limits  # which is false for NaN
+        return are_spike_free
 
     def _with_leeway(self) -> Tensor:
         """Returns the limits, raised towards the recent norm of all parameters by a factor of :data:`LEEWAY` at most.

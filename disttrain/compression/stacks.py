@@ -23,7 +23,7 @@ from torch import Tensor
 
 from disttrain.compression.base import Compressor, ceil_div
 from disttrain.compression.row_column.geometry import BAND_ROWS, Geometry
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import SHORT_SIDE, Parts
 
@@ -38,14 +38,14 @@ LEAST_FOR_A_SERVER = 2**16
 """With fewer entries of a message for each host to average, the scales would cost over a tenth of a bit."""
 FLAT = 1
 """The width of parameters whose entries may be joined in any way."""
-WidthOf = Callable[[Unit], int | None]
+WidthOf = Callable[[ParameterSlice], int | None]
 """Returns the length of a parameter's rows, or :data:`FLAT`. With None, the parameter is a stack of its own."""
 
 
 class Segment(NamedTuple):
     """Consecutive entries of a parameter."""
 
-    unit: Unit
+    param: ParameterSlice
     start: int
     stop: int
 
@@ -55,7 +55,7 @@ class Segment(NamedTuple):
 
     def of(self, vectors: Mapping[str, Tensor]) -> Tensor:
         """Returns a view of these entries. ``vectors`` has a tensor ``[L, numel]`` by each parameter's name."""
-        vector = vectors[self.unit.name]
+        vector = vectors[self.param.name]
         return vector if self.numel == vector.shape[1] else vector[:, self.start : self.stop]
 
 
@@ -69,7 +69,7 @@ class Stack:
     @property
     def name(self) -> str:
         first = self.segments[0]
-        return f"{first.unit.name} from {first.start}" if first.start else first.unit.name
+        return f"{first.param.name} from {first.start}" if first.start else first.param.name
 
     @property
     def numel(self) -> int:
@@ -115,11 +115,11 @@ class Stack:
         """Returns a view of ``stack [L, numel]`` for each segment."""
         return stack.split(self.sizes, dim=1)[:-1]
 
-    def sizes_in_a_part(self, parts: Parts, place: int) -> list[int]:
-        """Like :attr:`sizes`, for the part with the index ``place``, and without sizes of 0. `unused.py` needs them."""
+    def sizes_in_a_part(self, parts: Parts, index: int) -> list[int]:
+        """Like :attr:`sizes`, for the part with the index ``index``, and without sizes of 0. `unused.py` needs them."""
         if parts.by_columns and parts.rows > 1:  # every part has some columns of every row
             return [size // parts.columns * parts.shape[1] for size in self.sizes if size]
-        return sizes_in_a_range(self.sizes[:-1], place * parts.numel, parts.numel)
+        return sizes_in_a_range(self.sizes[:-1], index * parts.numel, parts.numel)
 
 
 def sizes_in_a_range(sizes: Sequence[int], first: int, length: int) -> list[int]:
@@ -149,12 +149,12 @@ class MessagePlan:
         self.stacks = stacks
         self.messages = messages
         self.num_parts = num_parts
-        units = []
+        params = []
         offset = 0
         for stack in stacks:
-            units.append(Unit(stack.name, self.parts(stack).shape, offset))
-            offset += units[-1].numel
-        self.part_layout = Layout(tuple(units), offset)
+            params.append(ParameterSlice(stack.name, self.parts(stack).shape, offset))
+            offset += params[-1].numel
+        self.part_layout = Layout(tuple(params), offset)
 
     def parts(self, stack: Stack) -> Parts:
         return stack.parts(self.num_parts)
@@ -170,28 +170,28 @@ class Stacking(MessagePlan):
         max_part = MOST_ENTRIES_OF_SHARDS if num_parts == 1 else MOST_ENTRIES
         wanted_part = layout.numel // num_parts // MESSAGES_IN_A_STEP
         self._max_entries = num_parts * min(max_part, max(min_part, wanted_part))  # of a stack, and of a message
-        numbers = {unit.name: number for number, unit in enumerate(layout.units)}
-        stacks = self._stacks([unit for unit in layout.units if unit.numel], width_of)
-        self.stacks = sorted(stacks, key=lambda stack: numbers[stack.segments[0].unit.name])
+        numbers = {param.name: number for number, param in enumerate(layout.params)}
+        stacks = self._stacks([param for param in layout.params if param.numel], width_of)
+        self.stacks = sorted(stacks, key=lambda stack: numbers[stack.segments[0].param.name])
         super().__init__(self.stacks, list(self._messages()), num_parts)
 
-    def _stacks(self, units: Sequence[Unit], width_of: WidthOf) -> Iterator[Stack]:
+    def _stacks(self, params: Sequence[ParameterSlice], width_of: WidthOf) -> Iterator[Stack]:
         """Fills a stack for each width, and yields it when it is full. It begins with the last parameter, as backward does."""
         open_segments: dict[int, list[Segment]] = {}  # by width, in reverse order
         entries: dict[int, int] = {}
-        for unit in reversed(units):
-            width = width_of(unit)
-            whole = Segment(unit, 0, unit.numel)
-            if width is None or unit.numel % width:
-                yield Stack((whole,), unit.shape)
-            elif unit.numel > self._capacity(width):
-                yield from self._slices(unit, width)
+        for param in reversed(params):
+            width = width_of(param)
+            whole = Segment(param, 0, param.numel)
+            if width is None or param.numel % width:
+                yield Stack((whole,), param.shape)
+            elif param.numel > self._capacity(width):
+                yield from self._slices(param, width)
             else:
-                if entries.get(width, 0) + unit.numel > self._capacity(width):
+                if entries.get(width, 0) + param.numel > self._capacity(width):
                     yield self._padded(open_segments.pop(width)[::-1], width)
                     del entries[width]
                 open_segments.setdefault(width, []).append(whole)
-                entries[width] = entries.get(width, 0) + unit.numel
+                entries[width] = entries.get(width, 0) + param.numel
         for width, segments in open_segments.items():
             yield self._padded(segments[::-1], width)
 
@@ -207,15 +207,15 @@ class Stacking(MessagePlan):
         """Returns the entries of a full stack."""
         return max(1, self._max_entries // self._granule(width)) * self._granule(width)
 
-    def _slices(self, unit: Unit, width: int) -> Iterator[Stack]:
-        """Cuts a large parameter into stacks of about equal size. Only the last is padded, so its states stay in one piece."""
+    def _slices(self, param: ParameterSlice, width: int) -> Iterator[Stack]:
+        """Cuts a large parameter into stacks of about equal size. Only the last is padded, so its states stay in one chunk."""
         granule = self._granule(width)
-        count = ceil_div(unit.numel, self._capacity(width))
-        size = ceil_div(unit.numel, count * granule) * granule
-        *starts, last = range(0, unit.numel, size)
+        count = ceil_div(param.numel, self._capacity(width))
+        size = ceil_div(param.numel, count * granule) * granule
+        *starts, last = range(0, param.numel, size)
         for start in starts:
-            yield Stack((Segment(unit, start, start + size),), _shape(size // width, width))
-        yield self._padded([Segment(unit, last, unit.numel)], width)
+            yield Stack((Segment(param, start, start + size),), _shape(size // width, width))
+        yield self._padded([Segment(param, last, param.numel)], width)
 
     def _padded(self, segments: Sequence[Segment], width: int) -> Stack:
         """Returns a stack whose rows are padded to equally many whole bands for each owner, or else for each part.

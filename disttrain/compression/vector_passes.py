@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-PIECES = {"cpu": 2**19}
-"""The number of entries, over all rows, in a *piece*: the chunk that is processed at a time. That is 2 MB in float32."""
-OTHER_PIECES = 2**25
-"""The number of entries in a piece on other devices, where only the temporaries' size matters."""
+CHUNK_ENTRIES = {"cpu": 2**19}
+"""The number of entries, over all rows, in a *chunk*: the chunk that is processed at a time. That is 2 MB in float32."""
+CHUNK_ENTRIES_ELSEWHERE = 2**25
+"""The number of entries in a chunk on other devices, where only the temporaries' size matters."""
 LARGE_BYTES = 4 << 20
 """From this size on, numpy asks Linux for huge pages."""
 ALIGNMENT_BYTES = 64
@@ -25,27 +25,27 @@ INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
 
 
-def piece_entries(x: Tensor) -> int:
-    """Returns the number of entries in a piece on the device of ``x``."""
-    return PIECES.get(x.device.type, OTHER_PIECES)
+def chunk_entries(x: Tensor) -> int:
+    """Returns the number of entries in a chunk on the device of ``x``."""
+    return CHUNK_ENTRIES.get(x.device.type, CHUNK_ENTRIES_ELSEWHERE)
 
 
-def pieces(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
-    """Yields the slices that cut ``d`` entries into pieces, for as many rows as ``x [..., any]`` has.
+def chunks(x: Tensor, d: int, block: int = 1) -> Iterator[slice]:
+    """Yields the slices that cut ``d`` entries into chunks, for as many rows as ``x [..., any]`` has.
 
     Slices begin at multiples of ``8 * block``, so that they split neither a block nor a byte of packed integers.
     """
     alignment = 8 * block
-    entries_per_row = piece_entries(x) // max(1, prod(x.shape[:-1]))
+    entries_per_row = chunk_entries(x) // max(1, prod(x.shape[:-1]))
     step = max(1, entries_per_row // alignment) * alignment
-    for start in range(0, max(1, d), step):  # a vector without entries has one empty piece
+    for start in range(0, max(1, d), step):  # a vector without entries has one empty chunk
         yield slice(start, min(d, start + step))
 
 
-def in_pieces(function: Callable[..., object], *vectors: Tensor) -> None:
-    """Calls ``function`` with one piece after the other of ``vectors [..., d]``, so that its temporaries stay in the cache."""
-    for piece in pieces(vectors[0], vectors[0].shape[-1]):
-        function(*(each[..., piece] for each in vectors))
+def in_chunks(function: Callable[..., object], *vectors: Tensor) -> None:
+    """Calls ``function`` with one chunk after the other of ``vectors [..., d]``, so that its temporaries stay in the cache."""
+    for chunk in chunks(vectors[0], vectors[0].shape[-1]):
+        function(*(each[..., chunk] for each in vectors))
 
 
 def is_on_cpu(x: Tensor) -> bool:
@@ -76,8 +76,8 @@ def is_zero(x: Tensor) -> Tensor:
         return torch.from_numpy(x.detach().numpy() == 0)
     bits = x.detach().view(torch.int16).numpy()  # numpy has no bfloat16
     zero = np.empty(x.shape, dtype=bool)
-    for piece in pieces(x, x.shape[-1]):
-        np.equal(bits[..., piece] & 0x7FFF, 0, out=zero[..., piece])  # without the sign bit, so that −0 is zero
+    for chunk in chunks(x, x.shape[-1]):
+        np.equal(bits[..., chunk] & 0x7FFF, 0, out=zero[..., chunk])  # without the sign bit, so that −0 is zero
     return torch.from_numpy(zero)
 
 
@@ -85,7 +85,7 @@ def num_zeros(x: Tensor) -> int:
     """``int((x == 0).sum())`` for floats ``[..., d]`` on a CPU."""
     bits = x.detach().view(INTEGERS[x.element_size()]).numpy()
     # The shift drops the sign bit, so that −0 is zero.
-    num_nonzero = sum(int(np.count_nonzero(bits[..., piece] << 1)) for piece in pieces(x, x.shape[-1]))
+    num_nonzero = sum(int(np.count_nonzero(bits[..., chunk] << 1)) for chunk in chunks(x, x.shape[-1]))
     return x.numel() - num_nonzero
 
 

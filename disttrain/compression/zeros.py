@@ -62,12 +62,12 @@ def decoded(scales: Tensor, integers: Tensor, lengths: Tensor, bits: int) -> Ten
     is_nonzero, is_positive = integers[..., : width - width % 2].float().unflatten(-1, (-1, 2)).unbind(-1)
     magnitudes = (marked & ~OFFSET_BITS).view(torch.float32).abs()
     half = (2 * is_positive - 1) * is_nonzero * _has_room(lengths, width) * magnitudes[..., None]
-    places = (marked & OFFSET_BITS)[..., None] + 2 * torch.arange(width // 2, device=scales.device)
-    return half.new_zeros(*half.shape[:-1], width + 2).scatter_(-1, places, half)[..., :width]
+    indices = (marked & OFFSET_BITS)[..., None] + 2 * torch.arange(width // 2, device=scales.device)
+    return half.new_zeros(*half.shape[:-1], width + 2).scatter_(-1, indices, half)[..., :width]
 
 
 def _stronger_half(blocks: Tensor, lengths: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns every second entry of each block, ``[..., blocks, width // 2]``, and the place of the first."""
+    """Returns every second entry of each block, ``[..., blocks, width // 2]``, and the index of the first."""
     width = blocks.shape[-1]
     evens = blocks[..., 0::2].contiguous()
     odds = blocks[..., 1::2].contiguous()

@@ -3,7 +3,7 @@
 =============  ============================================================================================================
 dtype          float64, float32, bfloat16 or float16; or a complex dtype, unless the model is sharded
 layout         dense: not sparse, nested or a lazy conjugate
-strides        any, such as those of ``channels_last``, as long as each entry has a place of its own
+strides        any, such as those of ``channels_last``, as long as each entry has its own address
 class          ``nn.Parameter``, a subclass that leaves the computing to torch, or FSDP2's DTensor
 values         present: not lazy, and on the meta device only if the model is still to be sharded
 shared memory  none with another trained parameter. One parameter may have several names

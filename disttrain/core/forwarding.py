@@ -49,7 +49,7 @@ OLD_MEMBERS = {
     "Run": ("resume", "let_newcomers_in", "is_behind", "pass_step"),
     "Attachment": ("pace", *OF_THE_WEIGHTS),
     "Training": ("site",),
-    "World": ("guard", "exchange_facts"),
+    "World": ("guard", "exchange_facts", "site"),
     "ElasticWorld": ("connect", "membership", "start", "begin_order", "meet_newcomers", "take_over", "wait_for_the_summary"),
     "HuggingFaceConfig": ("in_transformers",),
     "LoadedConfig": ("sets",),

@@ -5,7 +5,8 @@ without a copy, and vice versa. Every parameter starts at a multiple of ``alignm
 spans two parameters. The entries between parameters are always zero. The vector is real: a complex parameter has a last axis of
 2 in it.
 
-A ``Unit`` is one parameter's place, a ``Layout`` has all places, and a ``ParameterVector`` owns the memory.
+A ``ParameterSlice`` says where one parameter lies, a ``Layout`` lists them all, and a ``ParameterVector`` owns the memory.
+Throughout the package, a variable ``param`` is such a slice, and ``parameter`` is torch's tensor.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -37,8 +38,8 @@ CONVERTED_LATE = (
 
 
 @dataclass(frozen=True)
-class Unit:
-    """One parameter's place in the flat vector: entries ``offset`` to ``offset + numel``."""
+class ParameterSlice:
+    """A parameter's name and shape, and its slice of the flat vector: entries ``offset`` to ``offset + numel``."""
 
     name: str
     shape: tuple[int, ...]
@@ -59,30 +60,35 @@ class Unit:
 
 @dataclass(frozen=True)
 class Layout:
-    """The place of each parameter in a vector of ``d`` entries; the same on every worker."""
+    """The slice of each parameter in a vector of ``d`` entries; the same on every worker."""
 
-    units: tuple[Unit, ...]
+    params: tuple[ParameterSlice, ...]
     d: int
 
     @property
     def numel(self) -> int:
-        return sum(unit.numel for unit in self.units)
+        return sum(param.numel for param in self.params)
+
+    @property
+    def units(self) -> tuple[ParameterSlice, ...]:
+        """``params``, under the name that users' strategies know from ``Strategy.reduce``."""
+        return self.params
 
     def named(self, x: Tensor) -> Iterator[tuple[str, Tensor]]:
         """The parameters inside flat vectors ``[..., d]``, by name, as views ``[..., *shape]``."""
-        for unit in self.units:
-            yield unit.name, unit.of(x)
+        for param in self.params:
+            yield param.name, param.of(x)
 
-    def places(self, parameters: Iterable[Tensor], x: Tensor) -> dict[Tensor, tuple[int, Unit]]:
-        """Returns the row and the unit of each of the ``parameters`` that is a view of the flat vectors ``x [L, d]``."""
-        units = {unit.offset: unit for unit in self.units}
-        places = {}
+    def locate(self, parameters: Iterable[Tensor], x: Tensor) -> dict[Tensor, tuple[int, ParameterSlice]]:
+        """Returns the row and the slice of each of the ``parameters`` that is a view of the flat vectors ``x [L, d]``."""
+        params = {param.offset: param for param in self.params}
+        found = {}
         for parameter in parameters:
             start = (parameter.data_ptr() - x.data_ptr()) // x.element_size()
             row, offset = divmod(start, self.d)
             if 0 <= row < len(x):
-                places[parameter] = (row, units[offset])
-        return places
+                found[parameter] = (row, params[offset])
+        return found
 
 
 @dataclass(frozen=True)
@@ -93,8 +99,8 @@ class Fragment:
     """
 
     number: int
-    units: tuple[Unit, ...]  # whole parameters, or some of their rows
-    ranges: tuple[slice, ...]  # the units' places in the flat vector, with neighbours joined
+    params: tuple[ParameterSlice, ...]  # whole parameters, or some of their rows
+    ranges: tuple[slice, ...]  # their slices of the flat vector, with neighbours joined
     lead: int  # local steps by which its rounds close earlier than those of fragment 0
 
     def of(self, x: Tensor) -> Tensor:
@@ -104,20 +110,20 @@ class Fragment:
 
     def put(self, x: Tensor, part: Tensor) -> None:
         """Writes ``part``, which has the shape that :meth:`of` returns, back into the vectors ``x [R, d]``."""
-        pieces = part.split([span.stop - span.start for span in self.ranges], dim=1)
-        for span, piece in zip(self.ranges, pieces, strict=True):
-            x[:, span] = piece.to(x.dtype)
+        slices = part.split([span.stop - span.start for span in self.ranges], dim=1)
+        for span, values in zip(self.ranges, slices, strict=True):
+            x[:, span] = values.to(x.dtype)
 
     @cached_property
     def layout(self) -> Layout:
         """The layout of the vectors that :meth:`of` returns."""
         moved = []
-        place = 0
+        offset = 0
         for span in self.ranges:
-            inside = (unit for unit in self.units if span.start <= unit.offset < span.stop)
-            moved += [Unit(unit.name, unit.shape, unit.offset - span.start + place) for unit in inside]
-            place += span.stop - span.start
-        return Layout(tuple(moved), place)
+            inside = (param for param in self.params if span.start <= param.offset < span.stop)
+            moved += [ParameterSlice(param.name, param.shape, param.offset - span.start + offset) for param in inside]
+            offset += span.stop - span.start
+        return Layout(tuple(moved), offset)
 
 
 class ParameterVector:
@@ -147,19 +153,19 @@ class ParameterVector:
         dtype = reduce(torch.promote_types, {p.dtype.to_real() for _, p in named})
         self.layout = lay_out(named, alignment or alignment_of(dtype))
         self.x = torch.zeros(1, self.layout.d, dtype=dtype, device=exchange_device(named[0][1].device))
-        self._slices = dict(self.layout.named(self.x[0]))  # each parameter's place in the vector
+        self._slices = dict(self.layout.named(self.x[0]))  # each parameter's view of the vector
         self.permuted = {name: p for name, p in named if self._keeps_strides and is_permuted(p)}
-        self._memory: dict[str, Tensor] = {}  # the memory that each parameter is to have; reclaim() moves it there
+        self._memory: dict[str, Tensor] = {}  # the memory that each parameter is to have; restore_memory() moves it there
         self.exact_copies: dict[str, nn.Parameter] = {}
         self.staying: list[str] = []  # those that would otherwise be views
         self.remainders: dict[str, Tensor] = {}
         for name, parameter in named:
             self._assign_memory(name, parameter, stays=name in staying)
-        self.reclaim()
+        self.restore_memory()
         self.read()
 
     def _assign_memory(self, name: str, parameter: nn.Parameter, stays: bool) -> None:
-        """Decides whether a parameter is a rounded copy of its place in the vector, an exact copy, or a view."""
+        """Decides whether a parameter is a rounded copy of its slice of the vector, an exact copy, or a view."""
         if parameter.dtype.to_real() != self.x.dtype:
             self._memory[name] = parameter.data
             self.remainders[name] = torch.zeros_like(self._slices[name])
@@ -173,20 +179,20 @@ class ParameterVector:
         else:
             self._memory[name] = self._view_for(self._slices[name], parameter)
 
-    def _view_for(self, place: Tensor, parameter: Tensor) -> Tensor:
-        """Returns a view of ``place`` with a storage object of its own. Otherwise ``torch.save`` writes the whole vector."""
-        if type(place) is not Tensor or place.is_meta or not place.numel():
-            return complex_if(parameter, place)
-        start = place.storage_offset() * place.element_size()
-        storage = place.untyped_storage()[start : start + place.nbytes]  # shares the vector's memory
-        view = place.new_empty(0).set_(storage).view(place.shape)
+    def _view_for(self, entries: Tensor, parameter: Tensor) -> Tensor:
+        """Returns a view of ``entries`` with a storage object of its own. Otherwise ``torch.save`` writes the whole vector."""
+        if type(entries) is not Tensor or entries.is_meta or not entries.numel():
+            return complex_if(parameter, entries)
+        start = entries.storage_offset() * entries.element_size()
+        storage = entries.untyped_storage()[start : start + entries.nbytes]  # shares the vector's memory
+        view = entries.new_empty(0).set_(storage).view(entries.shape)
         view = complex_if(parameter, view)
         # A 1 × 1 kernel in channels_last is contiguous too. Only its strides tell torch which format the output should have.
         view = view.as_strided(view.shape, parameter.stride()) if parameter.is_contiguous() else view
         return view.data  # which keeps no base, so that only this tensor and the parameter use the storage
 
     @torch.no_grad()
-    def reclaim(self, only: Iterable[Tensor] | None = None) -> None:
+    def restore_memory(self, only: Iterable[Tensor] | None = None) -> None:
         """Moves parameters that have been given other memory back into the vector, with their values. By default, checks all.
 
         ``p.data = …``, ``module.to(memory_format=…)`` and ``nn.utils.vector_to_parameters`` give parameters other memory. Workers
@@ -213,7 +219,7 @@ class ParameterVector:
 
     def undo_conversions(self) -> None:
         """Reclaims the parameters whose strides have changed, as by ``module.to(memory_format=…)``. It runs before a forward."""
-        self.reclaim([p for name, p in self.parameters.items() if p.stride() != self._memory[name].stride()])
+        self.restore_memory([p for name, p in self.parameters.items() if p.stride() != self._memory[name].stride()])
 
     @torch.no_grad()
     def make_contiguous(self) -> None:
@@ -306,9 +312,9 @@ class FlatParameters(ParameterVector):
         check_alike(named)
         super().__init__(dict(named), alignment)
 
-    def _view_for(self, place: Tensor, parameter: Tensor) -> Tensor:
+    def _view_for(self, entries: Tensor, parameter: Tensor) -> Tensor:
         """Returns a plain view, which has the vector's storage object and contiguous strides."""
-        return complex_if(parameter, place)
+        return complex_if(parameter, entries)
 
 
 def exchange_device(device: torch.device) -> torch.device:
@@ -340,11 +346,11 @@ def alignment_of(dtype: torch.dtype) -> int:
 
 
 def lay_out(named: Sequence[tuple[str, Tensor]], alignment: int = 1) -> Layout:
-    """Places parameters one after another, each at a multiple of ``alignment`` entries."""
-    units = []
+    """Lays parameters out one after another, each at a multiple of ``alignment`` entries."""
+    params = []
     offset = 0
     for name, parameter in named:
-        unit = Unit(name, shape_as_reals(parameter), offset)
-        units.append(unit)
-        offset += ceil(unit.numel / alignment) * alignment
-    return Layout(tuple(units), offset)
+        param = ParameterSlice(name, shape_as_reals(parameter), offset)
+        params.append(param)
+        offset += ceil(param.numel / alignment) * alignment
+    return Layout(tuple(params), offset)

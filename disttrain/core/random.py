@@ -83,7 +83,7 @@ def generator(seed: int, stream: int, round: int = 0, worker: int = 0) -> torch.
 def bits(keys: Tensor, n: int, start: int = 0) -> Tensor:
     """n draws for each key: int64 ``[...]`` to int64 ``[..., n]``, uniform in [0, 2⁶³), the same on every device.
 
-    The first ``start`` draws are skipped, so that a long vector can be drawn in pieces.
+    The first ``start`` draws are skipped, so that a long vector can be drawn in chunks.
     """
     numbers = torch.arange(start, start + n, dtype=torch.int64, device=keys.device)
     drawn = _absorb(keys[..., None], numbers)

@@ -87,7 +87,7 @@ class Attachment(Stepping):
 
     def exported(self) -> AbstractContextManager[None]:
         """Context in which the module holds the weights that the strategy would export now. It waits for no other worker."""
-        self.reclaim(has_ended=self.has_all_steps)
+        self.restore_memory(has_ended=self.has_all_steps)
         if self._is_detached or self.weights.are_the_result(self.has_all_steps):
             return nullcontext()
         with self.weights.live():
@@ -123,7 +123,7 @@ class Attachment(Stepping):
     @torch.no_grad()
     def take(self, result: Callable[[], Tensor]) -> None:
         """Calls ``result``, which may change the strategy's state, and overwrites the parameters with the vector it returns."""
-        self.reclaim()
+        self.restore_memory()
         self.status.settle()
         with self.weights.overwriting():
             parameters = result()
@@ -132,7 +132,7 @@ class Attachment(Stepping):
 
     def end_with(self, result: Callable[[], Tensor]) -> None:
         """Calls :meth:`take` after the loop's last step. Weights that the script has loaded since that step stay."""
-        self.reclaim(has_ended=True)
+        self.restore_memory(has_ended=True)
         with self.weights.keeping_loaded_weights():
             self.take(result)
 
@@ -141,7 +141,7 @@ class Attachment(Stepping):
 
         ``skip_step`` makes a step without gradients. By default, the optimizer does not see it.
         """
-        self.reclaim()
+        self.restore_memory()
         if self.route.needs_all_workers:
             skip_step = _refuse_to_stand_in
         self.weights.catch_up(lambda: self.counts.steps, skip_step or self.skip_update)
@@ -151,7 +151,7 @@ class Attachment(Stepping):
 
         Copies of the weights are merged too: in the optimizer's state, in frozen parameters, and torch's ``AveragedModel``.
         """
-        self.reclaim(has_ended=True)
+        self.restore_memory(has_ended=True)
         self.route.before_the_end()
         self.weights.merge(self.catch_up, self.take)
         self.status.settle()
@@ -204,7 +204,7 @@ class Attachment(Stepping):
         # "by_parts" marks today's format of rounds, in which each process of a host saves only its part of the states.
         if not isinstance(strategy, InRounds) or saved.get("arrangement", {}).get("by_parts"):
             return dict(states)
-        is_divided = strategy.has_parts or (self.world.site.size > 1 and not self.world.elastic)
+        is_divided = strategy.has_parts or (self.world.shard_group.size > 1 and not self.world.elastic)
         return legacy("whole_rounds").in_parts(strategy, states) if is_divided else dict(states)
 
     @torch.no_grad()
@@ -239,7 +239,7 @@ class Attachment(Stepping):
             without_equal: leaves out weights, optimizer and shared state. The caller has them from another worker of the group.
         """
         self.route.before_saving()
-        self.reclaim()
+        self.restore_memory()
         self.settle()
         state: dict[str, Any] = {}
         with self.weights.live():

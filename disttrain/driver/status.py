@@ -240,9 +240,9 @@ class StatusExchange:
         return self._balancer.take_effort() if self._balancer.ends_window(step) else None
 
     def _message(self, step: int, stop: bool, finished: bool, seconds_between: float, effort: Effort | None) -> Tensor:
-        """Returns the message as one row of float64: a :class:`Status`, and with an ``effort`` a place for each worker's.
+        """Returns the message as one row of float64: a :class:`Status`, and with an ``effort`` a slot for each worker's.
 
-        This worker fills only its own place, and sends zeros in the others. It begins a new sum of losses.
+        This worker fills only its own slot, and sends zeros in the others. It begins a new sum of losses.
         """
         now = self._strategy.context.step_timer.clock()
         until_next = seconds_between * max(1, step - self._sent_step) / max(1e-9, now - self._sent_at)
@@ -266,7 +266,7 @@ class StatusExchange:
             self._finished = True
         if status.stop > 0 or status.finished > 0:
             self._stop = True
-        # All other workers have sent zeros in a worker's place, so the mean times the world's size is what that one has sent.
+        # All other workers have sent zeros in a worker's slot, so the mean times the world's size is what that one has sent.
         table = [round(mean * self._strategy.world.size) for mean in numbers[len(status) :]]
         if table:
             width = len(Effort._fields)

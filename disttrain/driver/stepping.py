@@ -205,10 +205,10 @@ class Stepping:
         """The optimizer that holds this worker's state: the followed optimizer, or its local part under ZeRO."""
         return getattr(self.optimizer, "members_part", self.optimizer)
 
-    def reclaim(self, has_ended: bool = False) -> None:
+    def restore_memory(self, has_ended: bool = False) -> None:
         """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
         self.route.take_back()
-        self.weights.reclaim(has_ended)
+        self.weights.restore_memory(has_ended)
 
     def update_ddp_sync(self) -> None:
         """Turns DDP's gradient sync on or off for the next backward. Call it whenever the strategy's state was changed."""
@@ -291,7 +291,7 @@ class Stepping:
         if closure is None:
             raise UserError("this strategy needs no gradients, but calls the model itself: instead of loss.backward(), call "
                             "loss = optimizer.step(closure), with a function that returns the loss")  # fmt: skip
-        self.reclaim()
+        self.restore_memory()
         assert isinstance(self.strategy, ForwardOnly)
         with training_mode(self.module, False), self.weights.live():
             return self.strategy.probe(lambda: self.weights.loss_at_the_vector(closure).reshape(1))[0]
@@ -300,7 +300,7 @@ class Stepping:
         """Counts the step, unscales and clips the gradients, and sets the rates. Drops the gradients if nothing may move."""
         self.passes_made = 0
         self.hold_gradients(False)
-        self.reclaim()
+        self.restore_memory()
         self.counts.steps += 1
         traffic = self.strategy.world.traffic
         if traffic.trace is not None:
@@ -477,7 +477,7 @@ class Stepping:
     # --- steps in which only other workers train ----------------------------------------------------------------------------
 
     def trains(self, decided: bool | None = None) -> bool:
-        """Returns whether this worker trains in the next step. Another process of its site may have ``decided`` that."""
+        """Returns whether this worker trains in the next step. Another process of its shard group may have ``decided`` that."""
         trains = self.balancer.trains() if decided is None else decided
         if not trains:
             self.scaling.prepare_for_a_skip()

@@ -180,7 +180,7 @@ def begin(model: nn.Module, optimizer: Any, request: Request, world: TorchWorld 
 def _warn_of_other_parameters(attached: Attachment) -> None:
     """Warns of trained parameters outside the optimizer. A second optimizer would step them after each exchange has begun."""
     held = parameter_ids(attached.optimizer)
-    exchanged = {unit.name for unit in attached.whole_layout.units}
+    exchanged = {param.name for param in attached.whole_layout.params}
     others = [name for name, p in attached.module.named_parameters() if name in exchanged and id(p) not in held]
     strategy = attached.strategy
     # Where backward averages all gradients, a second optimizer does no harm.

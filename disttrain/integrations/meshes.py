@@ -1,7 +1,7 @@
 """Starts a strategy on a model that ``fully_shard`` has divided, in a run without ``join``.
 
-Each device mesh is one worker, and so is each replica of a hybrid mesh. The processes of a worker are also called a *site*, and
-the first of them is its *leader*. A process's *peers* hold the same shards in the other sites.
+Each device mesh is one worker, and so is each replica of a hybrid mesh. The processes of a worker are also called a *shard
+group*, and the first of them is its *leader*. A process's *peers* hold the same shards in the other shard groups.
 """
 
 import socket
@@ -21,16 +21,16 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.driver.sharded.model import own_row, refuse_other_parallelism
-from disttrain.integrations.fixed_sites import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.integrations.request import Request
+from disttrain.integrations.shard_groups import PlainFSDP, ShardedStarter, check_sharded, part_of
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig, keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import divide
-from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
 A_MESH_FOR_EACH = (
     "shard inside each host, by fully_shard(model, mesh=mesh) with "
@@ -79,14 +79,14 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
         refuse_several_models(config, is_hybrid=mesh_of(module).size() == everybody.size)
     if config.buffers == "recalibrate":
         raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
-    # groups.leaders is None in a process that is no leader, and groups.peers is None if the sites differ in size.
+    # groups.leaders is None in a process that is no leader, and groups.peers is None if the shard groups differ in size.
     groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
-    site = ShardGroup(groups.site)
+    shard_group = ShardGroup(groups.shard_group)
     if is_one_worker:
-        return _begin_plain(module, optimizers, request, SiteWorld(site, StackedWorld(1), everybody.device))
-    part = part_of(module, optimizers[-1], request, site, has_peers=groups.peers is not None)
+        return _begin_plain(module, optimizers, request, ShardedWorld(shard_group, StackedWorld(1), everybody.device))
+    part = part_of(module, optimizers[-1], request, shard_group, has_peers=groups.peers is not None)
     assert part is not None
-    world = SiteWorld(site, groups.leaders, everybody.device, groups.peers)
+    world = ShardedWorld(shard_group, groups.leaders, everybody.device, groups.peers)
     return Account(ShardedStarter(world, module, request, part).start(optimizers), config.name)
 
 
@@ -111,7 +111,7 @@ def mesh_of(module: nn.Module) -> Any:
     return None if sharded is None else sharded.device_mesh
 
 
-def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: SiteWorld) -> Account:
+def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: ShardedWorld) -> Account:
     """Starts a run with one worker, whose processes exchange by FSDP's collectives or by a strategy's in their place."""
     *wrappers, optimizer = optimizers
     strategy = DDPConfig(buffers=request.strategy.buffers).build()
@@ -120,18 +120,18 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
         weights = PlainFSDP.alone(module, strategy, world)
     check_sharded(module, optimizer, request)
     weights.merge_buffers(may_average=False)
-    route = route_for_one_mesh(weights, request.strategy, request.seed, _spans_hosts(world.site))
+    route = route_for_one_mesh(weights, request.strategy, request.seed, _spans_hosts(world.shard_group))
     attached = Attachment(weights, route)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
     if route.own is None:
-        size = world.site.size
+        size = world.shard_group.size
         logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
     return Account(attached, request.strategy.name)
 
 
-def _spans_hosts(site: ShardGroup) -> bool:
-    """Returns whether a site has several hosts. It asks the launcher too, because containers may have equal host names."""
-    is_elsewhere = site.from_leader(socket.gethostname) != socket.gethostname()
+def _spans_hosts(shard_group: ShardGroup) -> bool:
+    """Returns whether a shard group has several hosts. It asks the launcher too, because containers may have equal host names."""
+    is_elsewhere = shard_group.from_leader(socket.gethostname) != socket.gethostname()
     with suppress(UserError):  # a script may have another launcher than torchrun
         is_elsewhere |= not RankInfo.from_environment().one_host
-    return site.any(is_elsewhere)
+    return shard_group.any(is_elsewhere)

@@ -12,7 +12,7 @@ from torch import Tensor
 from disttrain.compression import EF21, Compressor
 from disttrain.compression.reducers import averaged
 from disttrain.compression.sparse import VALUES, Sparsifier
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.legacy.old_optimizers import NO_DECAY as NO_DECAY, Decay as Decay
 from disttrain.legacy.variants import variant
 from disttrain.optim import WSDConfig
@@ -37,8 +37,8 @@ INSTEAD = {
 }
 
 
-def part_of(unit: Unit, num_workers: int) -> int:
-    return Parts.flat(unit.numel, num_workers).numel
+def part_of(param: ParameterSlice, num_workers: int) -> int:
+    return Parts.flat(param.numel, num_workers).numel
 
 
 def memory_bytes(trial: Trial) -> int:

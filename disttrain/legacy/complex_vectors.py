@@ -19,8 +19,8 @@ def _converted(state: Tensor, parameters: Mapping[str, Tensor], layout: Layout) 
     if state.shape[-1:] != (sum(sizes),):
         return state
     converted = state.real.new_zeros(*state.shape[:-1], layout.d)
-    for unit, padded in zip(layout.units, state.split(sizes, dim=-1), strict=True):
-        parameter = parameters[unit.name]
+    for param, padded in zip(layout.params, state.split(sizes, dim=-1), strict=True):
+        parameter = parameters[param.name]
         values = padded[..., : parameter.numel()]
-        unit.flat(converted).copy_(torch.view_as_real(values).flatten(-2) if parameter.is_complex() else values.real)
+        param.flat(converted).copy_(torch.view_as_real(values).flatten(-2) if parameter.is_complex() else values.real)
     return converted

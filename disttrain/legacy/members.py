@@ -40,6 +40,11 @@ def site(self: Any) -> Any:
     return getattr(self.membership, "site", None)
 
 
+@_of("World", "read world.shard_group", "site", is_property=True)
+def shard_group(self: Any) -> Any:
+    return self.shard_group
+
+
 @_of("Run", "read run.step")
 def resume(self: Any) -> int:
     return self.step
@@ -66,7 +71,8 @@ def pace(self: Any) -> Any:
 
 
 def _of_the_weights(name: str) -> None:
-    _of("Attachment", f"read weights.{name}", name, is_property=True)(lambda self: getattr(self.weights, name))
+    todays = "parameter_states" if name == "pieces" else name
+    _of("Attachment", f"read weights.{todays}", name, is_property=True)(lambda self: getattr(self.weights, todays))
 
 
 for _name in OF_THE_WEIGHTS:

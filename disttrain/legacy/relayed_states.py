@@ -25,17 +25,17 @@ def take_relayed_states(strategy: Strategy, part: OwnShards, saved: Mapping[str,
         return
     alignment = alignment_of(part.model.like.dtype)
     whole = lay_out(list(part.model.trained.items()), alignment)
-    division = Division(whole, fragments_of(whole, 1, 1), part.site.size, alignment)
-    owned, states = division.layout_at(part.site.rank), strategy.states_by_parameter()
+    division = Division(whole, fragments_of(whole, 1, 1), part.shard_group.size, alignment)
+    owned, states = division.layout_at(part.shard_group.rank), strategy.states_by_parameter()
     if differing := (states.keys() ^ {name for name, each in saved.items() if each.is_floating_point()}) - {SERVER_ERROR}:
         raise ValueError(f"the state is of another strategy: only one of the two has {min(differing)}")
     for kind in sorted(states.keys() & saved.keys()):
         vector = _as_a_vector(strategy, kind, saved[kind], owned)
-        if part.site.any(vector is None):
+        if part.shard_group.any(vector is None):
             raise ValueError(f"the state is of another model or strategy: {kind} has another size in it")
         assert vector is not None
-        shards = {unit.name: vector.new_empty(unit.shape, device=part.x.device) for unit in part.layout.units}
-        part.model.write(division.pieces, vector.to(part.x.device), shards)
+        shards = {param.name: vector.new_empty(param.shape, device=part.x.device) for param in part.layout.params}
+        part.model.write(division.slices, vector.to(part.x.device), shards)
         for name, state in states[kind].items():
             state.copy_(shards[name].view(state.shape))
     strategy.take_states(states)
@@ -48,10 +48,10 @@ def _as_a_vector(strategy: Strategy, kind: str, state: Tensor, owned: Layout) ->
     if kind in LIKE_THE_VECTOR:
         return state if state.shape == (1, owned.d) else None
     is_cut, world = kind == SERVER_ERROR, strategy.world
-    cuts = [strategy.config.compressor.parts(unit.shape, world.size if is_cut else 1) for unit in owned.units]
+    cuts = [strategy.config.compressor.parts(param.shape, world.size if is_cut else 1) for param in owned.params]
     if state.shape != (1, sum(parts.numel for parts in cuts)):
         return None
     vector = torch.zeros(1, owned.d, dtype=state.dtype, device="cpu")
-    for unit, parts, own in zip(owned.units, cuts, state.split([parts.numel for parts in cuts], dim=1), strict=True):
-        unit.flat(vector).copy_(parts.alone(own, world.rank if is_cut else 0))
+    for param, parts, own in zip(owned.params, cuts, state.split([parts.numel for parts in cuts], dim=1), strict=True):
+        param.flat(vector).copy_(parts.alone(own, world.rank if is_cut else 0))
     return vector

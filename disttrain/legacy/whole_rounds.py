@@ -61,15 +61,15 @@ def _of_local_updates(strategy: LocalUpdates, states: States, live: States) -> S
 
 def _unpacked(state: Tensor, layout: Layout) -> Tensor:
     vector = state.new_zeros(len(state), layout.d)
-    for unit, entries in zip(layout.units, state.split([unit.numel for unit in layout.units], dim=1), strict=True):
-        unit.flat(vector).copy_(entries)
+    for param, entries in zip(layout.params, state.split([param.numel for param in layout.params], dim=1), strict=True):
+        param.flat(vector).copy_(entries)
     return vector
 
 
 def _spread(strategy: LocalUpdates, error: Tensor, layout: Layout) -> Tensor:
     """Returns a server's error as a vector, with zeros where other hosts serve."""
     hosts, vector = strategy.between, error.new_zeros(1, layout.d)
-    cuts = [strategy.config.compressor.parts(unit.shape, hosts.size) for unit in layout.units]
-    for unit, parts, own in zip(layout.units, cuts, error.split([parts.numel for parts in cuts], dim=1), strict=True):
-        unit.flat(vector).copy_(parts.alone(own, hosts.rank))
+    cuts = [strategy.config.compressor.parts(param.shape, hosts.size) for param in layout.params]
+    for param, parts, own in zip(layout.params, cuts, error.split([parts.numel for parts in cuts], dim=1), strict=True):
+        param.flat(vector).copy_(parts.alone(own, hosts.rank))
     return vector

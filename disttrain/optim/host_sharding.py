@@ -41,7 +41,7 @@ class Gathered(NamedTuple):
     """The directions of one wave."""
 
     directions: list[tuple[MatrixBlock, Tensor, int]]
-    """Each block, its flat direction, and its place in ``flags``."""
+    """Each block, its flat direction, and its index in ``flags``."""
     flags: Tensor
     """1 where a block moves in this step, else 0. They stay a tensor, so that the host need not wait for a GPU."""
 
@@ -114,7 +114,7 @@ class HostSharding:
         rows = self.host.gather(self._row(wave, num_flags, own)[None])[0]
         directions = []
         for rank, blocks in enumerate(wave):
-            for number, (block, direction) in enumerate(_places(rows[rank, num_flags:], blocks)):
+            for number, (block, direction) in enumerate(_views_in(rows[rank, num_flags:], blocks)):
                 directions.append((block, direction, rank * num_flags + number))
         return Gathered(directions, rows[:, :num_flags].flatten())
 
@@ -124,16 +124,16 @@ class HostSharding:
         device = next(iter(self.owners)).parameter.device
         row = torch.zeros(num_flags + num_entries, dtype=self._dtype, device=device)
         row[:num_flags].fill_(1)  # `= 1` would copy the number from the host, and wait
-        for number, (block, place) in enumerate(_places(row[num_flags:], wave[self.host.rank])):
+        for number, (block, view) in enumerate(_views_in(row[num_flags:], wave[self.host.rank])):
             direction = own.pop(block)
             if direction is None:
                 row[number].fill_(0)
             else:
-                place.view(block.matrices).copy_(direction)
+                view.view(block.matrices).copy_(direction)
         return row
 
 
-def _places(row: Tensor, blocks: Sequence[MatrixBlock]) -> Iterator[tuple[MatrixBlock, Tensor]]:
+def _views_in(row: Tensor, blocks: Sequence[MatrixBlock]) -> Iterator[tuple[MatrixBlock, Tensor]]:
     """Yields each block with the view of a message's ``row`` that holds its direction."""
     start = 0
     for block in blocks:

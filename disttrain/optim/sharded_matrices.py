@@ -27,7 +27,7 @@ Directions = Callable[[Mapping[MatrixBlock, Tensor]], Iterable[tuple[MatrixBlock
 """Turns whole gradients ``[count, m, n]`` into the directions of the blocks that move."""
 
 
-class _Place(NamedTuple):
+class _Ownership(NamedTuple):
     """The location of a block: the processes that hold its shards, its owner among them, and how it is cut into shards."""
 
     holders: ShardHolders
@@ -57,7 +57,7 @@ class ShardedMatrices:
     """
 
     def __init__(self) -> None:
-        self._places: dict[MatrixBlock, _Place] = {}
+        self._ownerships: dict[MatrixBlock, _Ownership] = {}
         self._loads: dict[ShardHolders, list[float]] = {}  # the summed cost of the blocks that each holder owns
 
     def add(self, costs: Mapping[MatrixBlock, float]) -> None:
@@ -74,22 +74,22 @@ class ShardedMatrices:
             for block, owner in owners.items():
                 cut = cuts[block].of_rows(block.start, block.stop)
                 own_rows = cuts[block].rows_at(holders.rank, block.start, block.stop)
-                self._places[block] = _Place(holders, owner, costs[block], cut, own_rows)
+                self._ownerships[block] = _Ownership(holders, owner, costs[block], cut, own_rows)
 
     def __contains__(self, block: MatrixBlock) -> bool:
-        return block in self._places
+        return block in self._ownerships
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._ownerships)
 
     @property
     def owners(self) -> dict[MatrixBlock, int]:
         """Each block's owner. ``MatrixOptimizer.owners`` needs a parameter's blocks in the order of their rows."""
-        return {block: self._places[block].owner for block in sorted(self._places, key=lambda block: block.start)}
+        return {block: self._ownerships[block].owner for block in sorted(self._ownerships, key=lambda block: block.start)}
 
     def is_owned_elsewhere(self, block: MatrixBlock) -> bool:
-        place = self._places.get(block)
-        return place is not None and place.owner != place.holders.rank
+        ownership = self._ownerships.get(block)
+        return ownership is not None and ownership.owner != ownership.holders.rank
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -100,23 +100,23 @@ class ShardedMatrices:
         """
         alike: dict[tuple[ShardHolders, torch.dtype], list[MatrixBlock]] = {}
         # Owners wait for each other in every wave, so all begin with their costliest blocks.
-        for block, place in sorted(self._places.items(), key=lambda item: -item[1].cost):
+        for block, ownership in sorted(self._ownerships.items(), key=lambda item: -item[1].cost):
             if block.parameter.grad is not None:
-                alike.setdefault((place.holders, block.parameter.dtype), []).append(block)
+                alike.setdefault((ownership.holders, block.parameter.dtype), []).append(block)
         for (holders, _), blocks in alike.items():
             max_entries = max(most_entries, *(prod(block.shape) for block in blocks))
-            by_owner = ([block for block in blocks if self._places[block].owner == rank] for rank in range(holders.size))
+            by_owner = ([block for block in blocks if self._ownerships[block].owner == rank] for rank in range(holders.size))
             # Wave i has each owner's i-th portion of blocks, which is empty if the owner has no more.
             for wave in zip_longest(*(portions(owned, max_entries) for owned in by_owner), fillvalue=()):
                 yield from self._wave(holders, list(chain(*wave)), directions)
 
     def _wave(self, holders: ShardHolders, blocks: list[MatrixBlock], directions: Directions) -> Iterator[Move]:
         """Sends the gradients of ``blocks`` to their owners, which compute the directions and send their shards back."""
-        places = [self._places[block] for block in blocks]
-        cuts = [place.cut for place in places]
-        owners = [place.owner for place in places]
+        ownerships = [self._ownerships[block] for block in blocks]
+        cuts = [ownership.cut for ownership in ownerships]
+        owners = [ownership.owner for ownership in ownerships]
         own = [block for block in blocks if not self.is_owned_elsewhere(block)]
-        parts = [own_gradient(block.parameter)[place.rows] for block, place in zip(blocks, places, strict=True)]
+        parts = [own_gradient(block.parameter)[ownership.rows] for block, ownership in zip(blocks, ownerships, strict=True)]
         gradients = zip(own, holders.collect(cuts, owners, parts), strict=True)
         computed = dict(directions({block: gradient.view(block.matrices) for block, gradient in gradients}))
         zero = parts[0].new_zeros((), dtype=state_dtype(blocks[0].parameter))
@@ -126,15 +126,15 @@ class ShardedMatrices:
         flag_cuts = [holders.cut([holders.size])] * len(blocks)
         # This process gets its shard of each direction, and then each flag. `zero` gives the dtype and the device.
         received = holders.spread(cuts + flag_cuts, owners + owners, wholes + flags, zero)
-        for number, (block, place) in enumerate(zip(blocks, places, strict=True)):
+        for number, (block, ownership) in enumerate(zip(blocks, ownerships, strict=True)):
             flag = received[len(blocks) + number]
-            yield Move(block, shard_of(block.parameter)[place.rows], direction=received[number], moves=flag[0])
+            yield Move(block, shard_of(block.parameter)[ownership.rows], direction=received[number], moves=flag[0])
 
     # --- saved states ------------------------------------------------------------------------------------------------
 
     def for_saving(self, block: MatrixBlock, held: Tensor, shape: tuple[int, ...]) -> Tensor:
         """Scatters a state tensor of ``shape`` from its owner, and returns a DTensor. ``held`` is empty in other processes."""
-        holders, owner, *_ = self._places[block]
+        holders, owner, *_ = self._ownerships[block]
         cut = holders.cut(shape)
         [part] = holders.spread([cut], [owner], [] if self.is_owned_elsewhere(block) else [held], held)
         return holders.joined(part.clone(), cut)
@@ -144,7 +144,7 @@ class ShardedMatrices:
         division = division_of(saved)
         if division is not None:
             _, cut = division
-            holders, owner, *_ = self._places[block]
+            holders, owner, *_ = self._ownerships[block]
             wholes = holders.collect([cut], [owner], [shard_of(saved).to(held)])
             return wholes[0] if wholes else held  # only the owner receives it
         return held if self.is_owned_elsewhere(block) else shard_of(saved).to(held, copy=True)

@@ -23,7 +23,7 @@ MOST_ENTRIES = 2**24
 """Adam's trial step is computed in slices of about this many entries."""
 
 
-class TrialPlace(NamedTuple):
+class TrialTensors(NamedTuple):
     """One parameter's trial step, and its inputs. Tensors are this process's shards, with complex numbers as pairs."""
 
     before: Tensor
@@ -40,27 +40,27 @@ class TrialPlace(NamedTuple):
 
 
 @torch.no_grad()
-def write_trial_steps(optimizer: Optimizer, places: Mapping[Tensor, TrialPlace]) -> None:
-    """Writes the trial step of each of the optimizer's parameters that is in ``places``. What is not finite becomes zero."""
+def write_trial_steps(optimizer: Optimizer, trials: Mapping[Tensor, TrialTensors]) -> None:
+    """Writes the trial step of each of the optimizer's parameters that is in ``trials``. What is not finite becomes zero."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            if parameter in places:
-                _write_trial_step(optimizer, group, parameter, places[parameter])
+            if parameter in trials:
+                _write_trial_step(optimizer, group, parameter, trials[parameter])
 
 
-def _write_trial_step(optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, place: TrialPlace) -> None:
+def _write_trial_step(optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, trial: TrialTensors) -> None:
     state = optimizer.state.get(parameter, {})
     is_like_adam = {"exp_avg", "exp_avg_sq"} <= state.keys() and "betas" in group
     if is_like_adam and _are_moments(state, parameter):
-        for rows in _slices_of(place.step):
-            place.step[rows] = _adams_step(group, state, rows, place.clipped_gradient(rows))
+        for rows in _slices_of(trial.step):
+            trial.step[rows] = _adams_step(group, state, rows, trial.clipped_gradient(rows))
     else:
         # The optimizer's own guesses come first: they read the gradient, which the next line may overwrite.
-        own_steps = list(_own_steps(optimizer, group, parameter, place))
-        torch.sub(as_reals(shard_of(parameter)), place.before, out=place.step)  # the last update
+        own_steps = list(_own_steps(optimizer, group, parameter, trial))
+        torch.sub(as_reals(shard_of(parameter)), trial.before, out=trial.step)  # the last update
         for rows, step in own_steps:
-            place.step[rows] = step
-    place.step.nan_to_num_(0.0, 0.0, 0.0)
+            trial.step[rows] = step
+    trial.step.nan_to_num_(0.0, 0.0, 0.0)
 
 
 def _slices_of(x: Tensor) -> list[Any]:
@@ -71,9 +71,11 @@ def _slices_of(x: Tensor) -> list[Any]:
     return [slice(start, start + count) for start in range(0, len(x), count)]
 
 
-def _own_steps(optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, place: TrialPlace) -> Iterator[tuple[Any, Tensor]]:
+def _own_steps(
+    optimizer: Optimizer, group: dict[str, Any], parameter: Tensor, trial: TrialTensors
+) -> Iterator[tuple[Any, Tensor]]:
     if isinstance(optimizer, MatrixOptimizer):
-        yield from optimizer.trial_steps(group, parameter, place.clipped_gradient)
+        yield from optimizer.trial_steps(group, parameter, trial.clipped_gradient)
 
 
 def _are_moments(state: Mapping[str, Any], parameter: Tensor) -> bool:

@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.driver.ddp.switches import shares_buffers
-from disttrain.driver.model_state.buffer_broadcast import BufferWatch, places_of_buffers
+from disttrain.driver.model_state.buffer_broadcast import BufferWatch, locations_of_buffers
 from disttrain.driver.routes.in_step import norm_of_the_mean
-from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
+from disttrain.optim.trial_steps import TrialTensors, write_trial_steps
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy
@@ -53,7 +53,7 @@ class Engine:
         self.optimizer = RowOptimizer(replicas, build_optimizer, multiplier)
         self.steps, self.gradient_norms = 0, torch.full((1,), float("nan"))
         self.non_finite = torch.zeros(len(replicas), dtype=torch.int64)
-        read = {name: replicas.buffers[name] for name in places_of_buffers(replicas.template) if name in replicas.buffers}
+        read = {name: replicas.buffers[name] for name in locations_of_buffers(replicas.template) if name in replicas.buffers}
         self._buffers = BufferWatch(lambda: read)
         strategy.begin(replicas.x, replicas.layout, world_for(strategy, world), seed)
         for optimizer in self.optimizer.instances:
@@ -86,7 +86,7 @@ class Engine:
     def _refuse_writes(self, expected: Tensor) -> None:
         is_written = (self.replicas.x - expected).abs_() > 0  # false for NaN
         if is_written.any():
-            name = next(unit.name for unit in self.replicas.layout.units if unit.flat(is_written).any())
+            name = next(param.name for param in self.replicas.layout.params if param.flat(is_written).any())
             raise UserError(f"the model writes {name} in its forward pass, which a simulation of the delay would undo: "
                             "set strategy.delay=0, or train with real workers")  # fmt: skip
 
@@ -130,26 +130,26 @@ class Engine:
             row.mul_(float(weight))
         if strategy.gradients is None:
             return self._average(gradients)
-        return strategy.gradients.start(self._reduce_units, gradients).take()
+        return strategy.gradients.start(self._reduce_params, gradients).take()
 
     def _average(self, gradients: Tensor) -> Tensor:
         """Averages all parameters' gradients at once, without their padding, as DDP does with its buckets."""
-        units, lanes = self.replicas.layout.units, rounds_of(self.strategy).gradient_lanes
-        packed = torch.cat([unit.flat(gradients) for unit in units], dim=1)
+        params, lanes = self.replicas.layout.params, rounds_of(self.strategy).gradient_lanes
+        packed = torch.cat([param.flat(gradients) for param in params], dim=1)
         reduced = torch.empty_like(packed) if lanes else self.world.mean(packed)
         for lane in lanes:
             reduced[lane.rows] = lane.mean(packed[lane.rows])
-        return self._lay_out(reduced.split([unit.numel for unit in units], dim=1))
+        return self._lay_out(reduced.split([param.numel for param in params], dim=1))
 
-    def _reduce_units(self, gradients: Tensor) -> Tensor:
-        units = self.replicas.layout.units
-        return self._lay_out(self.strategy.reduce(units, [unit.flat(gradients) for unit in units]))
+    def _reduce_params(self, gradients: Tensor) -> Tensor:
+        params = self.replicas.layout.params
+        return self._lay_out(self.strategy.reduce(params, [param.flat(gradients) for param in params]))
 
     def _lay_out(self, parts: Sequence[Tensor]) -> Tensor:
         rows = max(len(part) for part in parts)
         out = parts[0].new_zeros(rows, self.replicas.layout.d)
-        for unit, part in zip(self.replicas.layout.units, parts, strict=True):
-            unit.flat(out).copy_(part)
+        for param, part in zip(self.replicas.layout.params, parts, strict=True):
+            param.flat(out).copy_(part)
         return out
 
     def _clip(self, gradients: Tensor) -> Tensor:
@@ -160,8 +160,8 @@ class Engine:
         return norms
 
     def _norms(self, gradients: Tensor) -> Tensor:
-        by_unit = [torch.linalg.vector_norm(unit.flat(gradients), dim=1) for unit in self.optimizer.units]
-        return torch.linalg.vector_norm(torch.stack(by_unit, dim=1), dim=1)
+        by_param = [torch.linalg.vector_norm(param.flat(gradients), dim=1) for param in self.optimizer.params]
+        return torch.linalg.vector_norm(torch.stack(by_param, dim=1), dim=1)
 
     def _clipping_factors(self, norms: Tensor) -> Tensor:
         return (
@@ -174,7 +174,7 @@ class RowOptimizer:
 
     Attributes:
         updates: int64 ``[N]``, the number of steps that each worker has made.
-        units: the parameters in the order of the optimizer's groups, in which torch adds up their norms.
+        params: the parameters in the order of the optimizer's groups, in which torch adds up their norms.
     """
 
     def __init__(
@@ -186,9 +186,9 @@ class RowOptimizer:
         self._replicas, self._build, self._multiplier = replicas, build, multiplier
         self.updates, self.seconds = torch.zeros(len(replicas), dtype=torch.int64), 0.0
         optimizer = build(replicas.template)
-        by_name = {unit.name: unit for unit in replicas.layout.units}
+        by_name = {param.name: param for param in replicas.layout.params}
         names = {id(p): name for name, p in replicas.template.named_parameters()}
-        self.units = [by_name[names[id(p)]] for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+        self.params = [by_name[names[id(p)]] for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
         self._peaks = [group["lr"] for group in optimizer.param_groups]
         is_stacked = _is_elementwise(optimizer) and not replicas.complex_names
         self._stacked: Optimizer | None = self._stack(optimizer) if is_stacked else None
@@ -224,8 +224,8 @@ class RowOptimizer:
         for row, optimizer in enumerate(self.instances):
             rows = slice(None) if self._stacked else row
             parameters = self._parameters if self._stacked else dict(self._replicas.module(row).named_parameters())
-            views = {parameters[unit.name]: [unit.of(each[rows]) for each in vectors] for unit in self.units}
-            write_trial_steps(optimizer, {p: TrialPlace(x, g, 1.0, step) for p, (x, g, step) in views.items()})
+            views = {parameters[param.name]: [param.of(each[rows]) for each in vectors] for param in self.params}
+            write_trial_steps(optimizer, {p: TrialTensors(x, g, 1.0, step) for p, (x, g, step) in views.items()})
 
     def step_alone(self, row: int, update: int, warm_up: float) -> None:
         if self._stacked is not None:

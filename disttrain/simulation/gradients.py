@@ -124,7 +124,7 @@ class WorkerGradients:
             self._replicas.x[: len(x)] = x
             return self(inputs, targets), self._replicas.g[: len(x)].clone()
         losses, gradients = self._by_vmap(x, slice(len(x)), inputs, targets)
-        return losses, torch.cat([gradients[unit.name].flatten(1) for unit in self._replicas.layout.units], 1)
+        return losses, torch.cat([gradients[param.name].flatten(1) for param in self._replicas.layout.params], 1)
 
     @torch.no_grad()
     def losses(self, inputs: Iterable[Tensor], targets: Iterable[Tensor]) -> Tensor:

@@ -61,10 +61,10 @@ class Replicas:
         for parameter, shared in zip(module.parameters(), self.template.parameters(), strict=True):
             parameter.data = shared.data
         parameters, buffers = dict(module.named_parameters()), dict(module.named_buffers())
-        for unit in self.layout.units:
-            parameter = parameters[unit.name]
-            parameter.data = complex_if(parameter, unit.of(self.x[worker]))
-            parameter.grad = complex_if(parameter, unit.of(self.g[worker]))
+        for param in self.layout.params:
+            parameter = parameters[param.name]
+            parameter.data = complex_if(parameter, param.of(self.x[worker]))
+            parameter.grad = complex_if(parameter, param.of(self.g[worker]))
         for name, stacked in self.buffers.items():
             buffers[name].data = stacked[worker]
         return module

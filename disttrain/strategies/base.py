@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.core.component import ComponentConfig, Registry
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.context import RunContext
 from disttrain.strategies.needs import ELASTIC, Capability, Need, refuse_unmet
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -92,7 +92,7 @@ class Strategy:
     def follow(self, optimizer: Optimizer) -> None:
         """Inspects the optimizer before its first step, or each worker's in a simulation. Raises ValueError if it is unfit."""
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Turns the local gradients of some parameters into the gradients that the optimizer uses.
 
         Under DDP and FSDP this runs during backward, for some parameters at a time, as a job on the lane ``self.gradients``.
@@ -101,10 +101,10 @@ class Strategy:
 
         Args:
             units: the parameters, each with its name, shape and offset in ``x``.
-            gradients: a tensor ``[L, d_unit]`` for each unit.
+            gradients: a tensor ``[L, numel]`` for each parameter.
 
         Returns:
-            A tensor for each unit: ``[L, d_unit]``, or ``[1, d_unit]`` if it is equal for all workers.
+            A tensor for each parameter: ``[L, numel]``, or ``[1, numel]`` if it is equal for all workers.
         """
         return list(gradients)
 
@@ -292,7 +292,7 @@ class StrategyConfig(ComponentConfig):
 
 
 strategies = Registry(StrategyConfig, "strategy")
-"""``@strategies.register`` gives a subclass of ``StrategyConfig`` its place in configs."""
+"""``@strategies.register`` lets configs name a subclass of ``StrategyConfig``."""
 
 
 @strategies.register

@@ -35,16 +35,16 @@ from disttrain.compression.grouped_mean import (
 from disttrain.compression.moving_states import LaidOutStates, move_states
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.following_defaults import FollowingDefaults
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.strategies.base import share_of_ddp, strategies
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.in_groups import InGroups
 from disttrain.strategies.needs import Capability, Need, needs_of_compression
 from disttrain.strategies.roles import (
-    Blocks,
-    HasBlocks,
+    HasStateLayouts,
     HasStatesByParameter,
     OnlyAveragesGradients,
+    StateLayout,
     overwrite,
     report_lost_errors,
 )
@@ -52,9 +52,9 @@ from disttrain.worlds.messages import PLAIN, Attendance, Header
 from disttrain.worlds.part_owners import PartOwners, lone_owners, sends_directly
 from disttrain.worlds.weighing import Weights
 
-FADING = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
+FEEDBACK_OF_ROW_COLUMN = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
 """By bits, the default feedback of ``row_column``. An old error says little about the present weights."""
-LEANEST = {1: CompactEF14(decay=0.8), 2: CompactEF14(), 3: CompactEF14(), 4: NoFeedback()}
+FEEDBACK_OF_QUANTIZED = {1: CompactEF14(decay=0.8), 2: CompactEF14(), 3: CompactEF14(), 4: NoFeedback()}
 """By bits, the feedback of ``quantized``."""
 KEEPS_SCALES = "keeps_scales"
 """With this key in a saved arrangement, a run that began without tiles goes on without them. ``compressed`` always does."""
@@ -68,7 +68,7 @@ class _Exchanged(NamedTuple):
     attendance: Attendance
 
 
-class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroups):
+class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, InGroups):
     """Averages compressed gradients in every step, with error feedback.
 
     Under DDP, FSDP and a delay, the methods that reduce run on the gradient lane, one portion after another. All other methods
@@ -136,7 +136,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Returns the gradients' mean. The step ends when all of its parameters were reduced."""
         self._open(units)
         if isinstance(self.mean, CompressedMean):
@@ -146,21 +146,21 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         self._close_in_a_group(self.mean)
         return means
 
-    def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
-        self._open(units)
+    def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
+        self._open(params)
         if isinstance(self.mean, CompressedMean):
-            overwrite(gradients, self._reduce_alone(self.mean, units, gradients, overwrites=True))
+            overwrite(gradients, self._reduce_alone(self.mean, params, gradients, overwrites=True))
             return
-        self.mean.by_parts.reduce_(units, gradients)
+        self.mean.by_parts.reduce_(params, gradients)
         self._close_in_a_group(self.mean)
 
     def before_the_first_job(self) -> None:
         """Commits the last step, unless a driver has. Inside a job, that would cost the host its lead over the GPU."""
         self.settle()
 
-    def _open(self, units: Sequence[Unit]) -> None:
-        """Notes that ``units`` are reduced now, and begins a step if they are its first."""
-        names = {unit.name for unit in units}
+    def _open(self, params: Sequence[ParameterSlice]) -> None:
+        """Notes that ``params`` are reduced now, and begins a step if they are its first."""
+        names = {param.name for param in params}
         was_interrupted = bool(names & self._reduced)  # a parameter comes again before all have come
         if was_interrupted or not self._reduced:
             self.settle()
@@ -175,7 +175,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         self._reduced |= names
 
     def _reduce_alone(
-        self, mean: CompressedMean, units: Sequence[Unit], gradients: Sequence[Tensor], overwrites: bool
+        self, mean: CompressedMean, params: Sequence[ParameterSlice], gradients: Sequence[Tensor], overwrites: bool
     ) -> list[Tensor]:
         """Returns the means for a worker without a group. With ``overwrites``, the gradients' memory may be reused."""
         is_compressed, may_be_unused, scale = self._options
@@ -189,11 +189,11 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         if header.update is None:  # not an elastic run, so the gradients are weighted by their work already
             header = PLAIN
         if is_compressed:
-            means, finite, attendance = mean.exchange_update(lane, units, unscaled, header, may_be_unused, overwrites=overwrites)
+            means, finite, attendance = mean.exchange_update(lane, params, unscaled, header, may_be_unused, overwrites=overwrites)
         else:
-            means, finite, attendance = mean.exchange_plainly(lane, units, unscaled, header)
+            means, finite, attendance = mean.exchange_plainly(lane, params, unscaled, header)
         self._finite_flags.append(finite)
-        if len(self._reduced) == len(self.layout.units):
+        if len(self._reduced) == len(self.layout.params):
             self._close(_Exchanged(torch.stack(self._finite_flags).all(), header, attendance))
         if scale is not None:
             if not is_built_in(mean.feedback):  # a user's rule might return its own states, which must not be scaled
@@ -203,7 +203,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
 
     def _close_in_a_group(self, mean: GroupedMean) -> None:
         """Ends the step's exchange if all parameters have come. With groups, every worker counts, and all count equally."""
-        if len(self._reduced) == len(self.layout.units):
+        if len(self._reduced) == len(self.layout.params):
             self._close(_Exchanged(mean.was_finite(), PLAIN, self.world.everybody(Weights(self.world.size))))
 
     def _close(self, exchanged: _Exchanged) -> None:
@@ -223,7 +223,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         assert self.gradients is not None
         with self.gradients.on_its_stream():
             self._finite = bool(finite)
-        if self.owners is None and self.world.site.size > 1:
+        if self.owners is None and self.world.shard_group.size > 1:
             # A sharded worker's processes must all commit, or none. A GroupedMean has compared their flags already.
             self._finite = not self._in_any_process(not self._finite)
         if self._finite:
@@ -233,7 +233,7 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         """Returns the logical or over all processes of a sharded worker. Inside a job, it must use the lane's own channel."""
         if self.gradients is not None and self.gradients.is_inside:
             return bool(self.gradients.over_parts(torch.tensor(int(is_true), device="cpu")))
-        return self.world.site.any(is_true)
+        return self.world.shard_group.any(is_true)
 
     def before_step(self) -> bool:
         """Lets the optimizer step only if all workers' gradients were finite."""
@@ -258,11 +258,11 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
         return self.mean.local
 
     @property
-    def blocks(self) -> dict[str, Blocks]:
+    def state_layouts(self) -> dict[str, StateLayout]:
         """Each state covers fragment 0, which is the whole model, and has no padding between parameters."""
         mean = self.mean
         assert isinstance(mean, CompressedMean), "a worker that relays its parts is in no group"
-        return {kind: Blocks((0,), is_packed=True, size_of=partial(mean.entries_in, kind)) for kind in mean.states}
+        return {kind: StateLayout((0,), is_packed=True, size_of=partial(mean.entries_in, kind)) for kind in mean.states}
 
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
         assert isinstance(self.mean, GroupedMean)
@@ -277,8 +277,8 @@ class Compressed(OnlyAveragesGradients, HasBlocks, HasStatesByParameter, InGroup
             self.mean.take_server_errors(errors)
             return
         flat_errors = torch.zeros(1, self.layout.d, dtype=self.mean.dtype, device="cpu")
-        for unit in (each for each in self.layout.units if each.name in errors):
-            unit.flat(flat_errors).copy_(errors[unit.name])
+        for param in (each for each in self.layout.params if each.name in errors):
+            param.flat(flat_errors).copy_(errors[param.name])
         self.mean.server_errors.restore(flat_errors)
 
     @property
@@ -374,8 +374,8 @@ class CompressedConfig(CompressedMeanConfig, InGroupsConfig, FollowingDefaults):
         compressor = given.get("compressor")
         settings = dict(compressor) if isinstance(compressor, Compressor | dict) else {}
         bits = settings.get("bits", RowColumn().bits)
-        is_row_column = settings.get("name") == "row_column" and type(bits) is int and bits in FADING
-        return {"feedback": FADING[bits]} if is_row_column else {}
+        is_row_column = settings.get("name") == "row_column" and type(bits) is int and bits in FEEDBACK_OF_ROW_COLUMN
+        return {"feedback": FEEDBACK_OF_ROW_COLUMN[bits]} if is_row_column else {}
 
     def needs(self) -> Iterator[Need]:
         yield from needs_of_compression(self, relays_parts=True)
@@ -400,9 +400,9 @@ class QuantizedConfig(CompressedConfig):
     @classmethod
     def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
         bits = given.get("bits", 4)
-        if type(bits) is not int or bits not in LEANEST:
+        if type(bits) is not int or bits not in FEEDBACK_OF_QUANTIZED:
             return {}
-        return {"compressor": RowColumn(bits=bits), "feedback": LEANEST[bits]}  # type: ignore[arg-type]
+        return {"compressor": RowColumn(bits=bits), "feedback": FEEDBACK_OF_QUANTIZED[bits]}  # type: ignore[arg-type]
 
     def check_settings(self) -> None:
         super().check_settings()

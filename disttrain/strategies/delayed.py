@@ -21,23 +21,30 @@ import torch
 from torch import Tensor
 
 from disttrain.core.batching import in_batches
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import copy_each_
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.in_groups import InGroups
 from disttrain.strategies.pending import Pending
-from disttrain.strategies.roles import Blocks, HasArrangement, HasBlocks, HasStatesByParameter, LateGradients, MayDelayGradients
+from disttrain.strategies.roles import (
+    HasArrangement,
+    HasStateLayouts,
+    HasStatesByParameter,
+    LateGradients,
+    MayDelayGradients,
+    StateLayout,
+)
 from disttrain.worlds.world import InFlight, Lane, World
 
 PORTIONS = 48
-"""A *paced* exchange, which the driver starts piece by piece during the next step, has about so many jobs."""
+"""A *paced* exchange, which the driver starts job by job during the next step, has about so many jobs."""
 LEAST_ENTRIES = 2**22
 """The minimum size of a portion, because each one costs kernel launches."""
 PORTIONS_OF_ONE_JOB = 8
 """Without pacing, one job sends so many portions in turn. More would save memory, but each waits for the link's latency."""
 
 
-class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients, Strategy):
+class Delayed(HasArrangement, HasStateLayouts, HasStatesByParameter, MayDelayGradients, Strategy):
     """Lets an ``inner`` strategy reduce in jobs on its lane, and takes the result a step later.
 
     The driver calls :meth:`swap_gradients` in the optimizer's step, with all parameters. The jobs change the inner strategy's
@@ -61,51 +68,54 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
         waits_left = torch.full((1, 1), self.config.delay_after, device="cpu")
         self.late_gradients = LateGradients(torch.zeros_like(x, dtype=torch.bfloat16), waits_left)
         self._pending = Pending([layout.d], x[:1], self._receive)  # its one slot, number 0, holds the exchange in flight
-        self._portions: list[Sequence[Unit]] = []  # of a paced exchange; the first _num_sent of them have started
+        self._portions: list[Sequence[ParameterSlice]] = []  # of a paced exchange; the first _num_sent of them have started
         self._num_sent = 0
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Starts to exchange the ``gradients``, and returns the mean of the previous ones."""
         copies = [gradient.clone() for gradient in gradients]
         self.swap_gradients(units, copies)
         return [mean[:1] for mean in copies]
 
     def swap_gradients(
-        self, units: Sequence[Unit], gradients: Sequence[Tensor], with_the_mean: Callable[[Tensor], object] = lambda _: None
+        self,
+        params: Sequence[ParameterSlice],
+        gradients: Sequence[Tensor],
+        with_the_mean: Callable[[Tensor], object] = lambda _: None,
     ) -> None:
         """Starts to average the ``gradients``, and overwrites them by the previous mean, which ``with_the_mean`` gets first."""
         late = self.late_gradients
-        given = dict(zip(units, gradients, strict=True))
+        given = dict(zip(params, gradients, strict=True))
         mean = self._take()
         late.waits_left.sub_(1).clamp_(min=0)
         still_waits = bool(late.waits_left)
         if not still_waits:
-            copy_each_(_places(given, late.trial), gradients)  # the driver turns them into the trial step
+            copy_each_(_views_in(given, late.trial), gradients)  # the driver turns them into the trial step
         if mean is not None and not still_waits:
             with_the_mean(mean)
             self._start(self._swapped(given, mean))
             return
         # One of the first steps, or no mean is in flight: wait for the mean of these very gradients.
         vector = self.x.new_zeros(self.x.shape)
-        copy_each_(_places(given, vector), gradients)
+        copy_each_(_views_in(given, vector), gradients)
         self._start(vector)
         mean = self._take()
         assert mean is not None
         with_the_mean(mean)
-        copy_each_(gradients, _places(given, vector))
+        copy_each_(gradients, _views_in(given, vector))
         if not still_waits:  # the next step has no newer mean, so it takes this one again
             self._vector = vector
             self._pending.post(0, self._lane.start(_follow_the_loop))
 
-    def _swapped(self, gradients: Mapping[Unit, Tensor], mean: Tensor) -> Tensor:
+    def _swapped(self, gradients: Mapping[ParameterSlice, Tensor], mean: Tensor) -> Tensor:
         """Swaps the contents of the gradients and the ``mean [1, d]``. Returns the old gradients as a vector ``[L, d]``."""
         vector = mean if len(self.x) == 1 else mean.expand_as(self.x).clone()
-        for units in in_batches(gradients, lambda unit: unit.numel, max(LEAST_ENTRIES, self.layout.numel // PORTIONS)):
-            some = {unit: gradients[unit] for unit in units}
+        for params in in_batches(gradients, lambda param: param.numel, max(LEAST_ENTRIES, self.layout.numel // PORTIONS)):
+            some = {param: gradients[param] for param in params}
             own = list(some.values())
-            places = _places(some, vector)
-            means = torch._foreach_mul(places, 1)  # copies, in few launches
-            copy_each_(places, own)
+            views = _views_in(some, vector)
+            means = torch._foreach_mul(views, 1)  # copies, in few launches
+            copy_each_(views, own)
             copy_each_(own, means)
             del means  # before the next ones are made
         return vector
@@ -123,15 +133,15 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
         portions = self.world.part.in_messages(self.layout, self._in_portions(PORTIONS_OF_ONE_JOB))
         self._pending.post(0, self._lane.start(self._average, portions))
 
-    def _in_portions(self, number: int) -> list[Sequence[Unit]]:
+    def _in_portions(self, number: int) -> list[Sequence[ParameterSlice]]:
         """Divides the parameters into about ``number`` portions, last layer first, as backward would.
 
         It goes by their unsharded sizes, so all processes of a host get the same portions.
         """
         whole = self.world.part.whole(self.layout)
-        sizes = {unit.name: unit.numel for unit in whole.units}
+        sizes = {param.name: param.numel for param in whole.params}
         entries = max(LEAST_ENTRIES, whole.numel // number)
-        return list(in_batches(reversed(self.layout.units), lambda unit: sizes[unit.name], entries))
+        return list(in_batches(reversed(self.layout.params), lambda param: sizes[param.name], entries))
 
     @property
     def _lane(self) -> Lane:
@@ -146,10 +156,10 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
             if self._num_sent == len(self._portions):  # a lane keeps its order, so the last job stands for all
                 self._pending.post(0, flight)
 
-    def _average(self, portions: Sequence[Sequence[Unit]]) -> None:
+    def _average(self, portions: Sequence[Sequence[ParameterSlice]]) -> None:
         """Runs on the lane."""
-        for units in portions:
-            self.inner.reduce_in_place(units, [unit.flat(self._vector) for unit in units])
+        for params in portions:
+            self.inner.reduce_in_place(params, [param.flat(self._vector) for param in params])
 
     def _take(self) -> Tensor | None:
         """Starts the remaining portions, and waits for the mean; None if no exchange is pending."""
@@ -166,7 +176,7 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
 
     def settle(self) -> None:
         self.send_late_gradients(1.0)
-        self._pending.settle(site=self.world.site)
+        self._pending.settle(shard_group=self.world.shard_group)
 
     def finish(self) -> Tensor:
         self._take()
@@ -185,14 +195,14 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
         return self.inner.local | {"trial": self.late_gradients.trial}
 
     @property
-    def blocks(self) -> dict[str, Blocks]:
-        return self.inner.blocks if isinstance(self.inner, HasBlocks) else {}
+    def state_layouts(self) -> dict[str, StateLayout]:
+        return self.inner.state_layouts if isinstance(self.inner, HasStateLayouts) else {}
 
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
         states = self.inner.states_by_parameter() if isinstance(self.inner, HasStatesByParameter) else {}
         for kind, vector in (self._pending.state | {"trial": self.late_gradients.trial}).items():
             if vector.is_floating_point():  # not the flag that says whether a mean is stored
-                states[kind] = {unit.name: unit.flat(vector) for unit in self.layout.units}
+                states[kind] = {param.name: param.flat(vector) for param in self.layout.params}
         return states
 
     def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
@@ -220,9 +230,9 @@ class Delayed(HasArrangement, HasBlocks, HasStatesByParameter, MayDelayGradients
         return "; ".join(filter(None, [self.inner.description, "each mean is applied a step later"]))
 
 
-def _places(gradients: Mapping[Unit, Tensor], vector: Tensor) -> list[Tensor]:
+def _views_in(gradients: Mapping[ParameterSlice, Tensor], vector: Tensor) -> list[Tensor]:
     """Returns a view of ``vector [L, d]`` with the shape of each gradient."""
-    return [unit.flat(vector).view(gradient.shape) for unit, gradient in gradients.items()]
+    return [param.flat(vector).view(gradient.shape) for param, gradient in gradients.items()]
 
 
 def _follow_the_loop() -> None:

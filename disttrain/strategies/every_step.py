@@ -15,7 +15,7 @@ from disttrain.compression.base import DTYPES
 from disttrain.compression.by_parts import ByParts
 from disttrain.compression.stacks import FLAT, Stacking
 from disttrain.compression.vector_passes import is_on_cpu
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups
@@ -58,17 +58,19 @@ class DDPCast(OnlyAveragesGradients, InGroups):
         if owners is not None:  # each worker of a group averages its own part, with that part's owners in the other groups
             # Rounding ignores shapes, so the parameters are joined FLAT before they are cut into parts.
             stacking = Stacking(self.layout, lambda _: FLAT, owners.num_parts, owners.number)
-            # `place` is a worker's rank in its group, `own` its parts, and across[place] its lane to the other groups.
-            self._by_parts = ByParts(owners, stacking, lambda place, _, own, __: self._rounded_means(own, owners.across[place]))
+            # `local_rank` is a worker's rank in its group, `own` its parts, and across[local rank] its lane to the other groups.
+            self._by_parts = ByParts(
+                owners, stacking, lambda local_rank, _, own, __: self._rounded_means(own, owners.across[local_rank])
+            )
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         if self._by_parts is not None:
             return self._by_parts.reduce(units, gradients)
         return [mean.to(gradient.dtype) for mean, gradient in zip(self._rounded_means(gradients), gradients, strict=True)]
 
-    def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
+    def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         if self._by_parts is not None:
-            self._by_parts.reduce_(units, gradients)
+            self._by_parts.reduce_(params, gradients)
         else:
             overwrite(gradients, self._rounded_means(gradients))
 

@@ -62,5 +62,5 @@ def needs_of_compression(config: CompressedMeanConfig, relays_parts: bool = Fals
     if isinstance(config.compressor, PowerSGD):
         setting = "the compressor power_sgd"
         fix = "take another"
-        yield Need(Capability.OTHERS_UPDATES, setting, "it compares the places of their zeros", fix)
+        yield Need(Capability.OTHERS_UPDATES, setting, "it compares the positions of their zeros", fix)
         yield Need(Capability.WHOLE_MODEL, setting, "its factors are not laid out by parameters", fix)

@@ -33,7 +33,7 @@ from disttrain.worlds.world import World
 BYTE = torch.float8_e5m2
 """The format of c: a sign, 5 bits of exponent and 2 of mantissa. It is 12.5 % off at most, and knows infinity and NaN."""
 SIGNS_AT_A_TIME = 2**18
-"""The direction z is drawn in pieces of this size, to save memory."""
+"""The direction z is drawn in chunks of this size, to save memory."""
 
 
 class OneByte(ForwardOnly, Strategy):
@@ -56,8 +56,8 @@ class OneByte(ForwardOnly, Strategy):
         bits_of_bytes = (torch.arange(256, device="cpu")[:, None] >> torch.arange(8, device="cpu")) & 1
         self._table = (2 * bits_of_bytes - 1).to(x)  # [256, 8]: the eight signs in each byte
         # The vector has padding between parameters, which must stay zero.
-        starts = [*(unit.offset for unit in layout.units[1:]), layout.d]
-        ends = [unit.offset + unit.numel for unit in layout.units]
+        starts = [*(param.offset for param in layout.params[1:]), layout.d]
+        ends = [param.offset + param.numel for param in layout.params]
         self._gaps = [x[:, end:start] for end, start in zip(ends, starts, strict=True) if end < start]
         self._runs = list(_runs_of(layout, world.part.whole(layout)))
 
@@ -138,9 +138,9 @@ def _runs_of(layout: Layout, whole: Layout) -> Iterator[tuple[int, int, int]]:
 
     The stretch lies ``shift`` entries later in the whole model. So a sharded worker draws the same signs as an unsharded one.
     """
-    offsets = {unit.name: unit.offset for unit in whole.units}
-    units = (unit for unit in layout.units if unit.name in offsets)
-    for shift, neighbours in groupby(units, lambda unit: offsets[unit.name] - unit.offset):
+    offsets = {param.name: param.offset for param in whole.params}
+    params = (param for param in layout.params if param.name in offsets)
+    for shift, neighbours in groupby(params, lambda param: offsets[param.name] - param.offset):
         run = list(neighbours)
         yield run[0].offset, run[-1].offset + run[-1].numel, shift
 

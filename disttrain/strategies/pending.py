@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 from torch import Tensor
 
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 from disttrain.worlds.world import InFlight, World
 
 
@@ -58,15 +58,15 @@ class Pending:
     def settled_slots(self) -> list[int]:
         return [slot for slot, is_settled in enumerate(self._is_settled[0]) if is_settled]
 
-    def settle(self, waits: bool = True, site: SiteGroup = World.site) -> None:
+    def settle(self, waits: bool = True, shard_group: BaseShardGroup = World.shard_group) -> None:
         """Moves the results of the exchanges in flight into :attr:`state`. Without ``waits``, moves only the finished ones.
 
-        All processes of a sharded ``site`` must call this. They may see different exchanges finished, so the leader chooses for
+        All processes of a ``shard_group`` must call this. They may see different exchanges finished, so the leader chooses for
         all.
         """
         if self._settled is None:
             self._settled = self._like.new_zeros(len(self._like), sum(self._sizes), device="cpu")
-        arrived = site.from_leader(lambda: [slot for slot, flight in self._flights.items() if waits or flight.has_run])
+        arrived = shard_group.from_leader(lambda: [slot for slot, flight in self._flights.items() if waits or flight.has_run])
         for slot in arrived:
             self._settled_result(slot).copy_(self._receive(self._flights[slot]))
             self._is_settled[:, slot] = True

@@ -3,7 +3,7 @@
 - Rounds: :class:`Rounds`, :class:`ToleratesLateRounds` and :class:`DelegatesRounds`.
 - Gradients: :class:`OnlyAveragesGradients`, :class:`ReducesInPlace`, :class:`MayDelayGradients`, :class:`DelegatesGradients`, or
   none: :class:`ForwardOnly`.
-- Checkpoints: :class:`HasBlocks`, :class:`HasArrangement` and :class:`HasStatesByParameter`.
+- Checkpoints: :class:`HasStateLayouts`, :class:`HasArrangement` and :class:`HasStatesByParameter`.
 
 ``shared`` and ``local`` are a strategy's saved states: the one that is equal on all workers, and each worker's own. The driver
 calls all methods here from the training loop's thread, except ``reduce_in_place``, which runs where ``Strategy.reduce`` does.
@@ -17,7 +17,7 @@ from torch import Tensor
 
 from disttrain.compression.compact_error import COMPACT_ERROR
 from disttrain.core.log import logger
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import copy_each_
 from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
@@ -183,7 +183,7 @@ class ForwardOnly(ABC):
         """Calls ``loss`` several times, which returns ``[L]`` losses with the present parameters; returns their mean."""
 
 
-class Blocks(NamedTuple):
+class StateLayout(NamedTuple):
     """The layout of a state tensor: its columns are the entries of these ``fragments``, one fragment after another.
 
     A packed state has no alignment gaps between parameters, and ``size_of`` returns a parameter's entries in it.
@@ -191,15 +191,15 @@ class Blocks(NamedTuple):
 
     fragments: tuple[int, ...]
     is_packed: bool = False
-    size_of: Callable[[Unit], int] = lambda unit: unit.numel
+    size_of: Callable[[ParameterSlice], int] = lambda param: param.numel
 
 
-class HasBlocks(ABC):
+class HasStateLayouts(ABC):
     """Says where each parameter lies in states that are not laid out like ``x``, so a sharded worker can divide them."""
 
     @property
     @abstractmethod
-    def blocks(self) -> dict[str, Blocks]:
+    def state_layouts(self) -> dict[str, StateLayout]:
         """The layout of each such state, by its name in ``shared`` or ``local``."""
 
 
@@ -269,19 +269,19 @@ class ReducesInPlace(ABC):
     """Reduces gradients without a copy, and in portions of its own choice."""
 
     @abstractmethod
-    def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
+    def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         """Like ``Strategy.reduce``, but overwrites the gradients, at the latest in the call with the step's last ones."""
 
     def before_the_first_job(self) -> None:  # noqa: B027
         """Runs under nccl before a pass's jobs. A read on the lane's stream does not yet wait for this pass's kernels."""
 
 
-def reduce_in_place(strategy: Strategy, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
+def reduce_in_place(strategy: Strategy, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
     """Lets any strategy overwrite gradients by their means, which are complete once all parameters of the step have come."""
     if isinstance(strategy, ReducesInPlace):
-        strategy.reduce_in_place(units, gradients)
+        strategy.reduce_in_place(params, gradients)
     else:
-        overwrite(gradients, strategy.reduce(units, gradients))
+        overwrite(gradients, strategy.reduce(params, gradients))
 
 
 def overwrite(gradients: Sequence[Tensor], means: Sequence[Tensor]) -> None:
@@ -327,7 +327,10 @@ class MayDelayGradients:
     """Is set while means come a step late. The driver then calls :meth:`swap_gradients` in the optimizer's step."""
 
     def swap_gradients(
-        self, units: Sequence[Unit], gradients: Sequence[Tensor], with_the_mean: Callable[[Tensor], object] = lambda _: None
+        self,
+        params: Sequence[ParameterSlice],
+        gradients: Sequence[Tensor],
+        with_the_mean: Callable[[Tensor], object] = lambda _: None,
     ) -> None:
         """Starts to exchange all ``gradients``, and overwrites them by the previous mean, which ``with_the_mean`` may read."""
         raise NotImplementedError

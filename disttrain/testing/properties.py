@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import FINITE, Compressor, Contraction, Variance
-from disttrain.compression.contract import HEADER_RULE, described, problem_of_bound
+from disttrain.compression.contract import STATUS_BYTE_RULE, described, problem_of_bound
 from disttrain.testing.inputs import TrialInput, decoded, encoded, gaussian, keys_for
 
 Property = Callable[[Compressor, TrialInput], None]
@@ -51,7 +51,7 @@ def round_trip(compressor: Compressor, case: TrialInput) -> None:
 
 def header(compressor: Compressor, case: TrialInput) -> None:
     for first in encoded(compressor, case.vectors())[:, 0].tolist():
-        require(first == FINITE, f"the payload of a finite vector begins with {first}. {HEADER_RULE}")
+        require(first == FINITE, f"the payload of a finite vector begins with {first}. {STATUS_BYTE_RULE}")
 
 
 def non_finite(compressor: Compressor, case: TrialInput) -> None:
@@ -65,7 +65,7 @@ def non_finite(compressor: Compressor, case: TrialInput) -> None:
         x[row, case.seed % case.d] = value
         payload = encoded(compressor, x)
         what = f"a vector with one entry set to {value}"
-        require(payload[row, 0] == 0, f"the payload of {what} begins with {int(payload[row, 0])}. {HEADER_RULE}")
+        require(payload[row, 0] == 0, f"the payload of {what} begins with {int(payload[row, 0])}. {STATUS_BYTE_RULE}")
         y = compressor.decode(payload, case.d)
         require(y[row].isnan().all(), f"{what} must decode to NaN everywhere. End decode() with nan_unless_finite()")
         require(torch.equal(y[others], before[others]), f"{what} changes the other vectors of its batch")

@@ -226,7 +226,7 @@ class HostedTraining(Training):
     def _state_to_save(self) -> dict[str, Any]:
         """Leaves what is equal on several workers of a host to the first of them."""
         world, strategy = self.world, self.attached.strategy
-        if self.site is not None or world.site.size > 1 or not world.hosts.numbers:
+        if self.site is not None or world.shard_group.size > 1 or not world.hosts.numbers:
             return self.attached.state_dict()
         of_a_host = world.hosts.group_size if world.hosts.are_several else world.size
         num_equal = of_a_host if strategy.replicated else gcd(of_a_host, equal_workers(strategy))

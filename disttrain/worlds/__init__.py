@@ -5,7 +5,7 @@ Begin with `world.py`, which defines the collectives and the lanes that run them
 - `stacked_world.py`: simulated workers, as the rows of tensors in one process;
 - `torch_world.py`: one process for each worker, connected by ``torch.distributed``;
 - `elastic_runs/worlds/elastic_world.py`, an add-on: workers that may join and leave, connected through a hub or a bucket;
-- `site_world.py`: wraps one of the last two, for a worker that is sharded over several processes.
+- `sharded_world.py`: wraps one of the last two, for a worker that is sharded over several processes.
 
 `hosts.py` says which workers share a host. Each of these sends a part (`part_owners.py`), and for rounds they are one worker
 (`host_world.py`). `bounded_mean.py` averages models so that an entry on which all agree keeps its bits.

@@ -1,6 +1,6 @@
 """The base class of worlds that wrap another world and override some of its behaviour.
 
-A *world* is a group of workers with collectives: see `world.py`. The subclasses are in `site_world.py` and `update_world.py`.
+A *world* is a group of workers with collectives: see `world.py`. The subclasses are in `sharded_world.py` and `update_world.py`.
 """
 
 from collections.abc import Callable, Sequence
@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain.worlds.site_group import Value
+from disttrain.worlds.shard_group import Value
 from disttrain.worlds.world import Lane, MixingRound, World
 
 
@@ -28,7 +28,7 @@ class WorldWrapper(World):
         self.is_private = inner.is_private
         self.is_newcomer = inner.is_newcomer
         self.bills_requests = inner.bills_requests
-        self.site = inner.site
+        self.shard_group = inner.shard_group
         self.part = inner.part
 
     @property
@@ -57,7 +57,7 @@ class WorldWrapper(World):
     @property
     def leads(self) -> bool:
         """Whether this process writes the run's files. Of the first worker's processes, only the leader does."""
-        return self.site.is_leader and self.inner.leads
+        return self.shard_group.is_leader and self.inner.leads
 
     def give_up(self, reason: str) -> None:
         self.inner.give_up(reason)

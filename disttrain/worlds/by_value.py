@@ -25,8 +25,8 @@ def sample_of(tensor: Tensor, size: int) -> Tensor:
     """Returns ``size`` evenly spaced entries, as float32 on the CPU."""
     if not tensor.numel():
         return torch.zeros(size, dtype=torch.float32, device="cpu")
-    places = torch.linspace(0, tensor.numel() - 1, size, dtype=torch.float64, device="cpu").long()
-    return tensor.data.reshape(-1)[places.to(tensor.device)].to("cpu", torch.float32)
+    indices = torch.linspace(0, tensor.numel() - 1, size, dtype=torch.float64, device="cpu").long()
+    return tensor.data.reshape(-1)[indices.to(tensor.device)].to("cpu", torch.float32)
 
 
 def equal_up_to_rounding(one: Tensor, other: Tensor) -> Tensor:

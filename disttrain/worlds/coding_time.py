@@ -17,7 +17,7 @@ Moment = float | torch.cuda.Event
 REMEMBERED = 1024
 """The number of the latest jobs, and of the latest messages, that a wait is compared with."""
 KIND = 2
-"""The place of an interval's kind, after its start and its end."""
+"""The index of an interval's kind, after its start and its end."""
 MOST_SIZES = 256
 TIMES_OF_A_SIZE = 32
 """The number of sizes of messages whose times are kept apart, and of the latest times that are kept for each."""

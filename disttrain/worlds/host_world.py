@@ -5,8 +5,9 @@ of what the host exchanges after a round, to the workers that have the same part
 messages take gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are joined
 inside the host by nccl, and therefore in the loop's thread.
 
-Any group of consecutive workers may stand for a host. A worker's *place* is its rank in that group. A ``World`` is like a process
-group, and a *lane* is a separate channel among some of its workers: *inside* a host, or *across* the hosts at one place.
+Any group of consecutive workers may stand for a host. A worker's *local rank* is its rank in that group. A ``World`` is like a
+process group, and a *lane* is a separate channel among some of its workers: *inside* a host, or *across* the hosts at one local
+rank.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,9 +25,9 @@ from disttrain.worlds.world import InFlight, Lane, MixingRound, World
 class HostWorld(World):
     """The groups of ``group_size`` workers of a ``world``. All workers must create it, in the loop's thread.
 
-    A tensor has a row for each host in this process. The row holds the parts of this process's ``places``, one after another. A
-    real process has one host and one place, and a simulation has all of both. The primitives block, so call them in a job of one
-    of the ``world``'s lanes.
+    A tensor has a row for each host in this process. The row holds the parts of this process's ``local_ranks``, one after
+    another. A real process has one host and one local rank, and a simulation has all of both. The primitives block, so call them
+    in a job of one of the ``world``'s lanes.
 
     Args:
         has_shards: whether FSDP has made the parts already, so that the workers of a host have different vectors.
@@ -37,7 +38,7 @@ class HostWorld(World):
         self.owners = in_groups(world, group_size, num_parts, in_step=False)
         self.group_size = group_size
         self.has_one_vector = not has_shards
-        self.places = range(min(self.owners.across), max(self.owners.across) + 1)
+        self.local_ranks = range(min(self.owners.across), max(self.owners.across) + 1)
         self._across = list(self.owners.across.values())
         # over_parts() may run in a job, so it needs a lane of its own. A lane has rows only in its members' processes.
         self._for_sums = next(lane for lane in lanes_inside(world, group_size, "sums", in_step=False) if len(lane.rows))
@@ -58,14 +59,14 @@ class HostWorld(World):
 
     def of_hosts(self, x: Tensor) -> Tensor:
         """Returns a row for each host, from rows ``[L, d]`` that are equal inside each."""
-        return x[:: len(self.places)]
+        return x[:: len(self.local_ranks)]
 
     def of_workers(self, x: Tensor) -> Tensor:
         """The reverse of :meth:`of_hosts`. A single row stays one, which broadcasts."""
-        return x if len(x) == 1 else x.repeat_interleave(len(self.places), dim=0)
+        return x if len(x) == 1 else x.repeat_interleave(len(self.local_ranks), dim=0)
 
     def gather_inside(self, messages: Iterable[Tensor]) -> Iterator[Tensor]:
-        """All-gathers each message inside the hosts: ``[hosts, places here, b]`` to ``[hosts, group_size, b]``, for any length b.
+        """All-gathers each message inside the hosts: ``[hosts, local ranks here, b]`` to ``[hosts, group_size, b]``.
 
         With nccl, the results are on the GPU. The next message travels while the caller works on this one. All workers must take
         all results, in the loop's thread.
@@ -86,20 +87,20 @@ class HostWorld(World):
 
     def over_parts(self, values: Tensor) -> Tensor:
         """Sums small ``values`` over the processes of this host, which must all call it."""
-        has_all_parts = len(self.places) == self.group_size
+        has_all_parts = len(self.local_ranks) == self.group_size
         return values if has_all_parts else self._for_sums.gather(values).sum(1)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         raise TypeError("the hosts' world is used inside the jobs of a lane, and has no lanes of its own")
 
     def exchange(self, x: Tensor, round: MixingRound) -> Tensor:
-        return self._by_place(x, lambda lane, own: lane.exchange(own, round))
+        return self._by_local_rank(x, lambda lane, own: lane.exchange(own, round))
 
     def exchange_with(self, x: Tensor, peers: Tensor, codec: Codec = ONE_VECTOR) -> Tensor:
-        return self._by_place(x, lambda lane, own: lane.exchange_with(own, peers))
+        return self._by_local_rank(x, lambda lane, own: lane.exchange_with(own, peers))
 
-    def _by_place(self, x: Tensor, primitive: Callable[[Lane, Tensor], Tensor]) -> Tensor:
-        """Runs a collective between the hosts: splits the last axis evenly among this process's places, and uses their lanes.
+    def _by_local_rank(self, x: Tensor, primitive: Callable[[Lane, Tensor], Tensor]) -> Tensor:
+        """Runs a collective between the hosts: splits the last axis evenly among the lanes of this process's local ranks.
 
         A collective treats all entries alike, so the split need not match the borders of the parts.
         """
@@ -110,16 +111,16 @@ class HostWorld(World):
         return primitive(x)  # the lanes count the bytes
 
     def _mean(self, x: Tensor) -> Tensor:
-        return self._by_place(x, World.mean)
+        return self._by_local_rank(x, World.mean)
 
     def _gather(self, x: Tensor) -> Tensor:
-        return self._by_place(x, World.gather)
+        return self._by_local_rank(x, World.gather)
 
     def _transpose(self, x: Tensor) -> Tensor:
-        return self._by_place(x, World.transpose)
+        return self._by_local_rank(x, World.transpose)
 
     def _broadcast(self, x: Tensor) -> Tensor:
-        return self._by_place(x, World.broadcast)
+        return self._by_local_rank(x, World.broadcast)
 
     def _exchange(self, x: Tensor, senders: Tensor, receivers: list[int]) -> Tensor:
         raise TypeError("the lanes make this exchange: call exchange() or exchange_with()")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.weighing import Weights, norm_without_work, with_work, without_work
 
 NO_FRAGMENT = -1
@@ -48,7 +48,7 @@ class Codec:
         """Returns the length of the update in one worker's row ``[b]``, which is in the host's memory."""
         return length_of(row)
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
         """Returns the slice of a row that each parameter of ``layout`` takes, and the row's length."""
         raise ValueError("this message cannot be divided by parameters")
 
@@ -71,8 +71,8 @@ class Floats(Codec):
 
     is_averaged = True
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return {unit.name: slice(unit.offset, unit.offset + unit.numel) for unit in layout.units}, layout.d
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return {param.name: slice(param.offset, param.offset + param.numel) for param in layout.params}, layout.d
 
 
 @dataclass(frozen=True)
@@ -86,13 +86,13 @@ class Vectors(Codec):
     def has_parameters(self) -> bool:
         return self.count > 0
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
         end = self.count * layout.d
-        places = {"tail": slice(end, end + self.tail)}
+        slices = {"tail": slice(end, end + self.tail)}
         for number, start in enumerate(range(0, end, layout.d)):
-            for unit in layout.units:
-                places[f"{number} {unit.name}"] = slice(start + unit.offset, start + unit.offset + unit.numel)
-        return places, end + self.tail
+            for param in layout.params:
+                slices[f"{number} {param.name}"] = slice(start + param.offset, start + param.offset + param.numel)
+        return slices, end + self.tail
 
 
 @dataclass(frozen=True)
@@ -101,19 +101,19 @@ class Packed(Codec):
 
     size_of: Callable[[int], int] = int  # the default leaves the number unchanged
 
-    def places(self, layout: Layout) -> tuple[dict[str, slice], int]:
-        return packed(layout.units, lambda unit: self.size_of(unit.numel))
+    def slices(self, layout: Layout) -> tuple[dict[str, slice], int]:
+        return packed(layout.params, lambda param: self.size_of(param.numel))
 
 
-def packed(units: Sequence[Unit], size_of: Callable[[Unit], int]) -> tuple[dict[str, slice], int]:
+def packed(params: Sequence[ParameterSlice], size_of: Callable[[ParameterSlice], int]) -> tuple[dict[str, slice], int]:
     """Returns the slice of each parameter in a row without gaps, and the row's length."""
-    places = {}
+    slices = {}
     start = 0
-    for unit in units:
-        stop = start + size_of(unit)
-        places[unit.name] = slice(start, stop)
+    for param in params:
+        stop = start + size_of(param)
+        slices[param.name] = slice(start, stop)
         start = stop
-    return places, start
+    return slices, start
 
 
 ONE_VECTOR = Vectors()
@@ -166,8 +166,8 @@ class Attendance:
 
     contributors: Sequence[int]
     """The workers that count, in the order of their rows. In an elastic run, a restarted process has a new number here."""
-    places: Sequence[int | None]
-    """For each worker of this process, its place among the contributors; None if it was left out."""
+    indices: Sequence[int | None]
+    """For each worker of this process, its index among the contributors; None if it was left out."""
     weights: Weights
     refusal: Refusal | None = None
     has_long_delta: bool = False
@@ -184,12 +184,12 @@ class Attendance:
     @property
     def left_out(self) -> list[int]:
         """The rows of this process whose workers are not contributors."""
-        return [row for row, place in enumerate(self.places) if place is None]
+        return [row for row, index in enumerate(self.indices) if index is None]
 
     def after(self, earlier: "Attendance") -> "Attendance":
         """Combines this attendance with an ``earlier`` one of the same exchange. A worker that has missed either is left out."""
-        places = [None if before is None else place for before, place in zip(earlier.places, self.places, strict=True)]
-        return replace(self, places=places, refusal=self.refusal or earlier.refusal)
+        indices = [None if before is None else index for before, index in zip(earlier.indices, self.indices, strict=True)]
+        return replace(self, indices=indices, refusal=self.refusal or earlier.refusal)
 
 
 class Result(NamedTuple):
@@ -207,7 +207,7 @@ class Message(NamedTuple):
     header: Header = PLAIN
     needs: Callable[[Sequence[int], Sequence[int | None]], list[int]] | None = None
     """Limits what this process downloads in an elastic run; None: all rows. It takes an attendance's ``contributors`` and
-    ``places``, and returns the places of the rows that the result is to have. ``header.work`` must then be None, and a
+    ``indices``, and returns the indices of the rows that the result is to have. ``header.work`` must then be None, and a
     ``header.update`` must state its ``norm``."""
 
     # --- for worlds that gather: the work piggybacks on the rows -----------------------------------------------------

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import Fragment, Layout, Unit
+from disttrain.core.parameters import Fragment, Layout, ParameterSlice
 from disttrain.core.products import lengths
 from disttrain.worlds.messages import length_of
 
@@ -29,7 +29,7 @@ class ModelPart:
     """
 
     is_joined = False
-    """Whether the worker's leader joins this process's message with those of its other processes: see `site_world.py`."""
+    """Whether the worker's leader joins this process's message with those of its other processes: see `sharded_world.py`."""
     has_all_rows = True
     """False if the vector has FSDP's own shards, which are some rows of every matrix, and exchanges them as they are."""
 
@@ -42,12 +42,12 @@ class ModelPart:
         """Returns the layout of the worker's model, given that of the vector."""
         return layout
 
-    def in_messages(self, layout: Layout, portions: list[Sequence[Unit]]) -> list[Sequence[Unit]]:
-        """Returns the units of each message: the wanted ``portions``, or all at once, since a leader joins only whole vectors."""
-        return [layout.units] if self.is_joined else portions
+    def in_messages(self, layout: Layout, portions: list[Sequence[ParameterSlice]]) -> list[Sequence[ParameterSlice]]:
+        """Returns the parameters of each message: the wanted ``portions``, or all, since a leader joins only whole vectors."""
+        return [layout.params] if self.is_joined else portions
 
     def of(self, fragments: list[Fragment]) -> list[Fragment]:
-        """Returns what this process has of the whole model's fragments, at its places in the vector."""
+        """Returns what this process has of the whole model's fragments, at its offsets in the vector."""
         return fragments
 
     def live(self, fragment: Fragment | None = None) -> AbstractContextManager[None]:
@@ -62,15 +62,15 @@ class ModelPart:
 
         The norm is summed parameter by parameter, so that its last bits do not depend on the sharding.
         """
-        return lengths(torch.cat([lengths(unit.flat(vector)) for unit in fragment.layout.units], dim=1))
+        return lengths(torch.cat([lengths(param.flat(vector)) for param in fragment.layout.params], dim=1))
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         """Returns the norm and the number of entries of fragment ``number``'s vector, over all processes."""
         return length_of(vector), vector.numel()
 
-    def sample(self, fragment: Fragment, vector: Tensor, places: Callable[[int], slice]) -> Tensor:
-        """Returns entries ``[1, k]`` of a fragment's vector over all processes. ``places`` maps its size to the chosen slice."""
-        return vector[:, places(vector.shape[1])]
+    def sample(self, fragment: Fragment, vector: Tensor, indices: Callable[[int], slice]) -> Tensor:
+        """Returns entries ``[1, k]`` of a fragment's vector over all processes. ``indices`` maps its size to the chosen slice."""
+        return vector[:, indices(vector.shape[1])]
 
     def norms(self, **vectors: Tensor) -> dict[str, float]:
         """Returns the vectors' norms, as metrics. Under sharding the result is empty, because they would need a collective."""

@@ -1,7 +1,7 @@
 """The lanes on which each process of a host exchanges its own part of a vector with that part's owners on the other hosts.
 
     inside   [0, 1] [2, 3] [4, 5]     fast links inside a group of workers, usually those of a host
-    across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same *place* in their groups
+    across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same *local rank* in their groups
 
 Between GPUs, nccl carries all gradients. Workers with whole models get their parts by a reduce-scatter, and all-gather the
 results. In a sharded host, FSDP has made the parts already. `host_world.py` uses such lanes for rounds.
@@ -19,11 +19,11 @@ from torch import Tensor
 from disttrain.core.tensors import joined
 from disttrain.worlds.world import Lane, World
 
-ByPlace = Mapping[int, Tensor]
+ByLocalRank = Mapping[int, Tensor]
 
 
 class PartOwners:
-    """Groups of processes, each of which owns one part. A real process has one place in its group, and a simulation has all.
+    """Groups of processes, each of which owns one part. A real process has one local rank in its group, and a simulation has all.
 
     The methods block, so call them in a job of another lane. All processes must make the same calls.
 
@@ -32,42 +32,42 @@ class PartOwners:
         number: the number of groups.
         num_parts: the number of parts into which a process cuts its gradients: ``size``, or 1 if FSDP has cut them already.
         inside: for each group in this process, the lane of its members. It is empty if every worker sends alone.
-        across: for each place in this process, the lane to the other groups.
+        across: for each local rank in this process, the lane to the other groups.
     """
 
     def __init__(self, inside: Sequence[Lane], across: Sequence[Lane], num_parts: int) -> None:
         self.inside = [lane for lane in inside if len(lane.rows)]
-        self.across = {place: lane for place, lane in enumerate(across) if len(lane.rows)}
+        self.across = {local_rank: lane for local_rank, lane in enumerate(across) if len(lane.rows)}
         self.size = inside[0].size if inside else 1
         self.number = across[0].size
         self.num_parts = num_parts
 
     def scatter_mean(self, tensors: Sequence[Tensor]) -> Mapping[int, Sequence[Tensor]]:
-        """Averages ``tensors [L, num_parts, b]`` inside each group. Returns each place's means ``[groups here, b]``."""
+        """Averages ``tensors [L, num_parts, b]`` inside each group. Returns each local rank's means ``[groups here, b]``."""
         if self.num_parts == 1:
-            return {place: [tensor[:, 0] for tensor in tensors] for place in self.across}
+            return {local_rank: [tensor[:, 0] for tensor in tensors] for local_rank in self.across}
         parts = joined(tensors)  # so that all tensors share one collective
         sizes = [tensor.shape[-1] for tensor in tensors]
-        if len(parts) == 1:  # a real process, which has one group and one place
+        if len(parts) == 1:  # a real process, which has one group and one local rank
             means = self.inside[0].scatter_mean(parts)
             return dict.fromkeys(self.across, means.split(sizes, dim=-1))
         groups = zip(self.inside, parts.split(self.size), strict=True)
         means = torch.stack([lane.scatter_mean(rows) for lane, rows in groups])
-        return {place: means[:, place].split(sizes, dim=-1) for place in self.across}
+        return {local_rank: means[:, local_rank].split(sizes, dim=-1) for local_rank in self.across}
 
     def gather(self, results: Mapping[int, Sequence[Tensor]]) -> Sequence[Tensor]:
-        """Joins the places' ``results [1, c]``, which are equal in all groups, to tensors ``[1, num_parts, c]``."""
+        """Joins the local ranks' ``results [1, c]``, which are equal in all groups, to tensors ``[1, num_parts, c]``."""
         first, *_ = results.values()
         if self.num_parts == 1:
             return [tensor[None] for tensor in first]
-        gathered = self._gather_inside({place: joined(own) for place, own in results.items()})
+        gathered = self._gather_inside({local_rank: joined(own) for local_rank, own in results.items()})
         return gathered.split([tensor.shape[-1] for tensor in first], dim=-1)
 
-    def holds_for_all(self, flags: ByPlace) -> Tensor:
-        """Returns whether a boolean is true at all places. The result is a tensor, which avoids a GPU sync."""
-        return self._gather_inside({place: flag.view(1, 1) for place, flag in flags.items()}).all()
+    def holds_for_all(self, flags: ByLocalRank) -> Tensor:
+        """Returns whether a boolean is true at all local ranks. The result is a tensor, which avoids a GPU sync."""
+        return self._gather_inside({local_rank: flag.view(1, 1) for local_rank, flag in flags.items()}).all()
 
-    def _gather_inside(self, results: ByPlace) -> Tensor:
+    def _gather_inside(self, results: ByLocalRank) -> Tensor:
         """All-gathers in this process's first group. A simulation's other groups have the same results, and need not gather."""
         first, *others = results.values()
         return self.inside[0].gather(torch.cat([first, *others]) if others else first)
@@ -89,7 +89,7 @@ def owners_in(world: World, group_size: int) -> PartOwners | None:
 
 def sends_directly(world: World) -> bool:
     """Returns whether a worker without a group reaches the others itself, and not through a hub or a sharded worker's leader."""
-    return not world.elastic and not world.part.is_joined and world.site.size == 1
+    return not world.elastic and not world.part.is_joined and world.shard_group.size == 1
 
 
 def lone_owners(world: World) -> PartOwners:
@@ -106,9 +106,12 @@ def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> P
 
 
 def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
-    """Creates a lane for each place in the groups of consecutive workers."""
-    places = range(group_size)
-    return [world.lane(f"{name} across place {place}", range(place, world.size, group_size), in_step) for place in places]
+    """Creates a lane for each local rank in the groups of consecutive workers."""
+    local_ranks = range(group_size)
+    return [
+        world.lane(f"{name} across local rank {local_rank}", range(local_rank, world.size, group_size), in_step)
+        for local_rank in local_ranks
+    ]
 
 
 def lanes_inside(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:

@@ -36,13 +36,13 @@ class Parts(NamedTuple):
     columns: int
     number: int
     by_columns: bool = False
-    block: tuple[int, ...] = ()
-    """The shape of a row, if the rows stand for blocks."""
+    row_shape: tuple[int, ...] = ()
+    """The shape of a row, if it has several axes."""
 
     @classmethod
-    def of_blocks(cls, shape: Sequence[int], number: int) -> "Parts":
+    def along_first_axis(cls, shape: Sequence[int], number: int) -> "Parts":
         """Cuts along the first axis, and keeps the others."""
-        return cls(shape[0], prod(shape[1:]), number, block=tuple(shape[1:]))
+        return cls(shape[0], prod(shape[1:]), number, row_shape=tuple(shape[1:]))
 
     @classmethod
     def flat(cls, numel: int, number: int) -> "Parts":
@@ -62,8 +62,8 @@ class Parts(NamedTuple):
         if self.by_columns:
             return self.rows, ceil(self.columns / self.number)
         rows = ceil(self.rows / self.number)
-        if self.block:
-            return rows, *self.block
+        if self.row_shape:
+            return rows, *self.row_shape
         return (rows,) if self.columns == 1 else (rows, self.columns)
 
     @property
@@ -89,9 +89,9 @@ class Parts(NamedTuple):
         padded = F.pad(x, (0, self.padding), value=filling) if self.padding else x  # without padding, pad() would copy
         return padded.view(*x.shape[:-1], self.number, self.numel)
 
-    def alone(self, part: Tensor, place: int) -> Tensor:
-        """Returns vectors ``[..., d]`` that have one ``part [..., numel]`` at its place, and zeros elsewhere."""
-        return self.join(F.pad(part[..., None, :], (0, 0, place, self.number - place - 1)))
+    def alone(self, part: Tensor, index: int) -> Tensor:
+        """Returns vectors ``[..., d]`` that have one ``part [..., numel]`` at ``index``, and zeros elsewhere."""
+        return self.join(F.pad(part[..., None, :], (0, 0, index, self.number - index - 1)))
 
     def join(self, parts: Tensor) -> Tensor:
         """The reverse of :meth:`cut`."""

@@ -2,7 +2,7 @@
 
 In an *elastic* run, workers come and go. Each uploads its model, and downloads its peers'. *Guards* leave out models that look
 broken. The remaining *contributors* form a topology of their own number, so the graph is always as well connected. A worker's
-*place* is its index among them.
+*index* is its index among them.
 
 In shapes, L counts the workers of this process, k a worker's peers, d the model's entries, and b those of a message.
 """
@@ -98,13 +98,13 @@ class Peers:
 
 
 class _Downloads(NamedTuple):
-    """The ``models [n, b]`` that this process has downloaded, and the place of each one's sender."""
+    """The ``models [n, b]`` that this process has downloaded, and the index of each one's sender."""
 
     models: Tensor
-    places: list[int]
+    indices: list[int]
 
-    def rows_of(self, places: Sequence[int]) -> list[int]:
-        return [self.places.index(place) for place in places]
+    def rows_of(self, indices: Sequence[int]) -> list[int]:
+        return [self.indices.index(index) for index in indices]
 
 
 class _ElasticPeers(Peers):
@@ -119,7 +119,7 @@ class _ElasticPeers(Peers):
         return self.common is None
 
     def receive(self, x: Tensor, header: Header, planned: WeightedRound, among: GraphAmong) -> Received:
-        needs = partial(_places_to_download, among)
+        needs = partial(_indices_to_download, among)
 
         def fetch(world: World, whole: Tensor, common: Tensor) -> Result:
             return world.exchange_update(Message(whole, header=_with_distance(header, whole, common), needs=needs))
@@ -128,23 +128,23 @@ class _ElasticPeers(Peers):
         # The vectors after the model are differences, so their distance is measured from zero.
         common = x if self.common is None else pad(self.common, (0, x.shape[1] - d))
         models, _, attendance = self._lane.with_whole(fetch, x, common, codec=Vectors(self._vectors))
-        downloads = _Downloads(models, places=needs(attendance.contributors, attendance.places))
+        downloads = _Downloads(models, indices=needs(attendance.contributors, attendance.indices))
         self._update_common(downloads, attendance, among, d)
 
         graph = None if attendance.left_out else among(len(attendance.contributors))
         if graph is None:
             return Received(models=[], weights=torch.zeros(len(x), 0, device="cpu"), attendance=attendance)
-        places = torch.tensor(attendance.places, device="cpu")
-        senders = torch.tensor([downloads.rows_of(peers) for peers in graph.senders[places].tolist()], device="cpu")
-        return Received([(slice(None), models[senders])], graph.weights[places], attendance)
+        indices = torch.tensor(attendance.indices, device="cpu")
+        senders = torch.tensor([downloads.rows_of(peers) for peers in graph.senders[indices].tolist()], device="cpu")
+        return Received([(slice(None), models[senders])], graph.weights[indices], attendance)
 
     def _update_common(self, downloads: _Downloads, attendance: Attendance, among: GraphAmong, d: int) -> None:
         """Sets each worker's :attr:`common` to the mean of its own model and its peers'."""
         if not attendance.contributors or self.common is None:
             return
         means = []
-        for place in attendance.places:
-            rows = downloads.rows_of(_neighbourhood(among, len(attendance.contributors), place))
+        for index in attendance.indices:
+            rows = downloads.rows_of(_neighbourhood(among, len(attendance.contributors), index))
             means.append(rank_ordered_mean(downloads.models[rows, :d].to(self.common.dtype)))
         self.common = torch.stack(means)
 
@@ -157,18 +157,18 @@ class _ElasticPeers(Peers):
         return self._lane.with_whole(mean, x, x if self.common is None else self.common).rows
 
 
-def _neighbourhood(among: GraphAmong, num_contributors: int, place: int | None) -> list[int]:
-    """Returns a worker's place and its peers'. One that is left out (None) gets place 0, as a model to go back to."""
-    if place is None:
+def _neighbourhood(among: GraphAmong, num_contributors: int, index: int | None) -> list[int]:
+    """Returns a worker's index and its peers'. One that is left out (None) gets index 0, as a model to go back to."""
+    if index is None:
         return [0] if num_contributors else []
     graph = among(num_contributors)
     if graph is None:
-        return [place]
-    return sorted({place, *graph.senders[place].tolist()})
+        return [index]
+    return sorted({index, *graph.senders[index].tolist()})
 
 
-def _places_to_download(among: GraphAmong, contributors: Sequence[int], own_places: Sequence[int | None]) -> list[int]:
-    return sorted({peer for place in own_places for peer in _neighbourhood(among, len(contributors), place)})
+def _indices_to_download(among: GraphAmong, contributors: Sequence[int], own_indices: Sequence[int | None]) -> list[int]:
+    return sorted({peer for index in own_indices for peer in _neighbourhood(among, len(contributors), index)})
 
 
 def _with_distance(header: Header, x: Tensor, common: Tensor) -> Header:

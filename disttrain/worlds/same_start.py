@@ -164,7 +164,7 @@ def _merge_valid_rows(world: World, is_valid: bool, average: bool, message: Tens
 
 def logs_for_host(world: World) -> bool:
     """Returns whether this process logs for its host. Each host may have a console of its own."""
-    return world.site.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
+    return world.shard_group.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
 
 
 # --- comparing ---------------------------------------------------------------------------------------------------------------
@@ -201,18 +201,18 @@ def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str,
         loose.append(_kind(name, tensor, with_dtype=dtype_must_agree))
     everybody = world.exchange_metadata({"exact": exact, "loose": loose})
     exacts = [metadata["exact"] for metadata in everybody]
-    for place, kinds in enumerate(zip_longest(*(metadata["loose"] for metadata in everybody))):
+    for index, kinds in enumerate(zip_longest(*(metadata["loose"] for metadata in everybody))):
         if len(set(kinds)) > 1:
-            raise UserError(_first_difference([exact_kinds[place:] for exact_kinds in exacts]))
-    places = {name: place for place, name in enumerate(tensors) if len({kinds[place] for kinds in exacts}) > 1}
-    if not places:  # the worker that differed has just left the elastic run
+            raise UserError(_first_difference([exact_kinds[index:] for exact_kinds in exacts]))
+    indices = {name: index for index, name in enumerate(tensors) if len({kinds[index] for kinds in exacts}) > 1}
+    if not indices:  # the worker that differed has just left the elastic run
         return {}
-    samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in places])[None])[0]
+    samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in indices])[None])[0]
     are_close = equal_up_to_rounding(samples, samples[:1]).all(0)
-    differ = dict(zip(places, (~are_close).tolist(), strict=True))
-    for name, place in places.items():
+    differ = dict(zip(indices, (~are_close).tolist(), strict=True))
+    for name, index in indices.items():
         if differ[name] and is_frozen(tensors[name]):  # a cast would not make them equal
-            raise UserError(_first_difference([kinds[place:] for kinds in exacts]))
+            raise UserError(_first_difference([kinds[index:] for kinds in exacts]))
     return differ
 
 

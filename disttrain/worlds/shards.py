@@ -37,7 +37,7 @@ class Cut(NamedTuple):
 
     def rows_at(self, rank: int, start: int, stop: int) -> slice:
         """Returns the rows of ``rank``'s shard that lie between the whole tensor's rows ``start`` and ``stop``; maybe none."""
-        if self.axis != 0:  # every process has a piece of each row
+        if self.axis != 0:  # every process has a slice of each row
             return slice(start, stop)
         first = sum(self.sizes[:rank])
         return slice(_clamped(start - first, self.sizes[rank]), _clamped(stop - first, self.sizes[rank]))
@@ -91,9 +91,9 @@ class ShardHolders:
         """Scatters: the inverse of :meth:`collect`. ``like`` gives dtype and device, because a process may own nothing."""
         ranks = range(self.size)
         here = self.rank
-        pieces = [cut.parts(whole) for cut, whole in zip(_owned_by(here, cuts, owners), wholes, strict=True)]
+        slices = [cut.parts(whole) for cut, whole in zip(_owned_by(here, cuts, owners), wholes, strict=True)]
         shapes = [[cut.shape_at(here) for cut in _owned_by(rank, cuts, owners)] for rank in ranks]
-        sent = [[shards[rank] for shards in pieces] for rank in ranks]
+        sent = [[shards[rank] for shards in slices] for rank in ranks]
         received = [iter(from_a_rank) for from_a_rank in self._exchange(sent, shapes, like)]
         return [next(received[owner]) for owner in owners]  # back in the order of `cuts`
 
@@ -139,8 +139,8 @@ def _buffer(shapes: list[list[tuple[int, ...]]], like: Tensor) -> tuple[Tensor, 
     numels = [prod(shape) for theirs in shapes for shape in theirs]
     if not numels:
         return flat, sizes, [[] for _ in shapes]
-    pieces = iter(flat.split(numels))
-    views = [[next(pieces).view(shape) for shape in theirs] for theirs in shapes]
+    slices = iter(flat.split(numels))
+    views = [[next(slices).view(shape) for shape in theirs] for theirs in shapes]
     return flat, sizes, views
 
 

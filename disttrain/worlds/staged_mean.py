@@ -5,7 +5,7 @@ stand for it. In the next stage, every four parties average theirs, and so on. I
 rows, so all get the same bits. A party is left out only if all of its workers are lost.
 
 `peers.py` calls it to merge the models of gossip. Workers may come and go, so only a round's result names its *contributors*. A
-worker's *place* is its index among them, or None if it was left out.
+worker's *index* is its index among them, or None if it was left out.
 """
 
 from collections.abc import Sequence
@@ -44,18 +44,18 @@ class Stage(NamedTuple):
                 present.append(Party(workers, party.models))
         return [present[start : start + AT_A_TIME] for start in range(0, len(present), AT_A_TIME)]
 
-    def batch_of(self, contributors: Sequence[int], place: int | None) -> list[Party]:
+    def batch_of(self, contributors: Sequence[int], index: int | None) -> list[Party]:
         """Returns the parties that a worker averages. A worker that is left out gets none, except in the last stage."""
         batches = self.batches(contributors)
-        worker = None if place is None else contributors[place]
+        worker = None if index is None else contributors[index]
         for batch in batches:
             if len(batches) == 1 or any(worker in party.workers for party in batch):
                 return batch
         return []
 
-    def needs(self, contributors: Sequence[int], places: Sequence[int | None]) -> list[int]:
-        """Returns the places whose models this process downloads. A party's first worker stands for it."""
-        return sorted({contributors.index(party.workers[0]) for place in places for party in self.batch_of(contributors, place)})
+    def needs(self, contributors: Sequence[int], indices: Sequence[int | None]) -> list[int]:
+        """Returns the indices whose models this process downloads. A party's first worker stands for it."""
+        return sorted({contributors.index(party.workers[0]) for index in indices for party in self.batch_of(contributors, index)})
 
 
 def mean_in_stages(world: World, x: Tensor, header: Header, otherwise: Tensor) -> Result:
@@ -65,13 +65,13 @@ def mean_in_stages(world: World, x: Tensor, header: Header, otherwise: Tensor) -
         rows, _, attendance = world.exchange_update(Message(x, header=header, needs=stage.needs))
         contributors = attendance.contributors
         batches = stage.batches(contributors)
-        fetched = stage.needs(contributors, attendance.places)  # the place of each of the `rows`
+        fetched = stage.needs(contributors, attendance.indices)  # the index of each of the `rows`
         if not batches:
             fallback = otherwise if stage.parties is None else x[:1]  # after the first stage, x has the party's mean
             return Result(fallback.clone(), is_mean=True, attendance=attendance)
         x = x.clone()
-        for row, place in enumerate(attendance.places):
-            batch = stage.batch_of(contributors, place)
+        for row, index in enumerate(attendance.indices):
+            batch = stage.batch_of(contributors, index)
             if batch:
                 terms = rows[[fetched.index(contributors.index(party.workers[0])) for party in batch]]
                 x[row] = _mean(terms, [party.models for party in batch])

@@ -233,11 +233,11 @@ class TorchWorld(World):
         received = x.new_empty(*senders.shape, *x.shape[1:])
         buffers = {peer: received[0, peers.index(peer)] for peer in peers if peer != self.rank}
         self._swap(dict.fromkeys(receivers, row), buffers, self._group(x))
-        for place, peer in enumerate(peers):
+        for index, peer in enumerate(peers):
             if peer == self.rank:
-                received[0, place] = row
-            elif place > peers.index(peer):  # a peer that is named twice has sent only once
-                received[0, place] = buffers[peer]
+                received[0, index] = row
+            elif index > peers.index(peer):  # a peer that is named twice has sent only once
+                received[0, index] = buffers[peer]
         return received
 
     def _swap(self, sent: Mapping[int, Tensor], received: Mapping[int, Tensor], group: ProcessGroup | None) -> None:

@@ -31,7 +31,7 @@ from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.in_flight import InFlight as InFlight, LaneThread as LaneThread  # a part of this interface
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Header, Message, Result, Update
 from disttrain.worlds.model_part import ModelPart
-from disttrain.worlds.site_group import SiteGroup, Value
+from disttrain.worlds.shard_group import BaseShardGroup, Value
 from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
@@ -101,7 +101,7 @@ class World(ABC):
     device: torch.device = CPU
     hosts: Hosts = Hosts()
     """The workers' hosts, if they are fixed and known."""
-    site: SiteGroup = SiteGroup()
+    shard_group: BaseShardGroup = BaseShardGroup()
     """The processes of this worker."""
     part: ModelPart = ModelPart()
     """The part of its worker's model that this process has."""
@@ -203,7 +203,7 @@ class World(ABC):
 
     def over_parts(self, values: Tensor) -> Tensor:
         """Returns the sum of small ``values`` over the processes of this worker. On a lane, it may be called in a job."""
-        return self.site.sum(values)
+        return self.shard_group.sum(values)
 
     def mean_wire_bytes(self, num_bytes: int) -> int:
         """Returns the bytes that a worker sends for the mean of an update. Through a store, it uploads the update once."""
@@ -332,7 +332,7 @@ class World(ABC):
         """
 
     def lane_inside(self, name: str) -> "Lane":
-        """Creates a lane among the processes of this worker, which must be sharded: see `site_world.py`."""
+        """Creates a lane among the processes of this worker, which must be sharded: see `sharded_world.py`."""
         raise TypeError("only a sharded worker has a lane among its own processes")
 
     def exchange_metadata(self, metadata: dict[str, Any]) -> list[dict[str, Any]]:
@@ -350,7 +350,9 @@ class World(ABC):
         A process of a sharded worker counts for all of that worker's processes, which send alike.
         """
         if wire_bytes is not None:
-            self.traffic.add(self.site.size * row_bytes(x), self.site.size * wire_bytes, self._host_bytes(name, x, wire_bytes))
+            self.traffic.add(
+                self.shard_group.size * row_bytes(x), self.shard_group.size * wire_bytes, self._host_bytes(name, x, wire_bytes)
+            )
         return primitive(x)
 
     def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:

@@ -41,7 +41,7 @@ class _HostSums:
         self.group = group
         self._exchange = exchange
         self._like = group.buffer.new_empty(0, dtype=dtype)
-        self._block = exchange.gradient_block(group.rows(), self._like)
+        self._gradient_bucket = exchange.gradient_bucket(group.rows(), self._like)
         self._own: Tensor | None = None  # [width], of this pass
         self._others: Tensor | None = None  # [H - 1, width], of this step
 
@@ -54,7 +54,7 @@ class _HostSums:
 
     def add(self, parameter: Tensor, hosts_mean: Tensor) -> None:
         hosts = self._exchange.hosts
-        for _, entries, host, columns in self.group.pieces[parameter]:
+        for _, entries, host, columns in self.group.slices[parameter]:
             own, others = self.allocate()
             row = own if host == hosts.host else others[hosts.other_hosts.index(host)]
             row[columns].add_(hosts_mean[entries], alpha=1 / hosts.num_hosts)
@@ -65,7 +65,9 @@ class _HostSums:
         self._own = None
         if sends:
             self._others = None
-            self._exchange.hosts.across.run(partial(self._block.add_received_, own, others, self._exchange.present_scale()))
+            self._exchange.hosts.across.run(
+                partial(self._gradient_bucket.add_received_, own, others, self._exchange.present_scale())
+            )
         return own
 
 
@@ -81,7 +83,7 @@ class FlatGradients:
         self._prove(groups[0].own.to(self._sent_dtype))
         dtype = torch.promote_types(self._sent_dtype, optimizer.gradient_accumulation_dtype)
         self._sums = [_HostSums(group, exchange, dtype) for group in groups]
-        self._sums_of = {parameter: sums for sums in self._sums for parameter in sums.group.pieces}
+        self._sums_of = {parameter: sums for sums in self._sums for parameter in sums.group.slices}
         self.sums_bytes = sum(group.copy.numel() for group in groups) * dtype.itemsize
         self._bucket: list[tuple[Tensor, Tensor]] = []  # parameters with their gradients
         self._bucket_entries = 0
@@ -146,7 +148,7 @@ class FlatGradients:
             self._own.cast_bytes += 2 * transpose_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
 
     def _replay(self, group: FlatGroup, own: Tensor) -> None:
-        for parameter, entries, _, columns in group.pieces_for(self._exchange.hosts.host):
+        for parameter, entries, _, columns in group.slices_for(self._exchange.hosts.host):
             parameter.grad = torch.zeros_like(parameter)
             parameter.grad.view(-1)[entries] = own[columns]
             self._into_deepspeeds_bucket(parameter, group.index)
@@ -177,10 +179,10 @@ class FlatGradients:
         what = "" if (bucket == mark).all() else "it reduces its buckets in a way that disttrain does not know"
         refuse_a_difference(exchange, "reduce-scatter", library(), what)
 
-    def _by_deepspeed(self, output: Tensor, piece: Tensor) -> None:
+    def _by_deepspeed(self, output: Tensor, sample: Tensor) -> None:
         with replaced(self._engine.optimizer, "reduce_scatter", False):  # the other way needs the parameters of a real bucket
-            self._average_by_deepspeed(piece)
-        output.copy_(piece.view(self._exchange.world.size, -1)[self._exchange.world.rank])
+            self._average_by_deepspeed(sample)
+        output.copy_(sample.view(self._exchange.world.size, -1)[self._exchange.world.rank])
 
     def _average_by_deepspeed(self, bucket: Tensor) -> None:
         from deepspeed.accelerator import get_accelerator

@@ -13,7 +13,7 @@ from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Range, Ranges, Row, Shard
 
 
-class FlatPiece(NamedTuple):
+class FlatSlice(NamedTuple):
     """The ``entries`` of a flattened parameter that lie in some ``columns`` of the row that this process handles for a host."""
 
     parameter: Tensor
@@ -26,7 +26,7 @@ class FlatGroup:
     """Describes the group with this ``index`` of DeepSpeed's ``optimizer``.
 
     Attributes:
-        pieces: for each parameter, its pieces in the rows that this process handles. Most have none.
+        slices: for each parameter, its slices in the rows that this process handles. Most have none.
     """
 
     def __init__(self, optimizer: Any, index: int, hosts: HostGroups) -> None:
@@ -36,7 +36,7 @@ class FlatGroup:
         self.width = self.buffer.shape[1]
         first = self.buffer.storage_offset()
         self._offsets: dict[Tensor, int] = {each: each.storage_offset() - first for each in optimizer.bit16_groups[index]}
-        self.pieces = {each: list(self._pieces_of(each)) for each in sorted(self._offsets, key=self._offsets.__getitem__)}
+        self.slices = {each: list(self._slices_of(each)) for each in sorted(self._offsets, key=self._offsets.__getitem__)}
 
     # --- the weights. DeepSpeed may move their memory, so no view is kept ----------------------------------------------
 
@@ -55,25 +55,25 @@ class FlatGroup:
         return self.copy[self._hosts.host]
 
     def vectors(self) -> list[Tensor]:
-        """Returns the entries of each parameter, in the order of ``pieces``."""
+        """Returns the entries of each parameter, in the order of ``slices``."""
         flat = self.buffer.view(-1)
-        return [flat[self._offsets[each] : self._offsets[each] + each.numel()] for each in self.pieces]
+        return [flat[self._offsets[each] : self._offsets[each] + each.numel()] for each in self.slices]
 
     # --- the layout ----------------------------------------------------------------------------------------------------
 
-    def _pieces_of(self, parameter: Tensor) -> Iterator[FlatPiece]:
+    def _slices_of(self, parameter: Tensor) -> Iterator[FlatSlice]:
         for host, owner in enumerate(self._hosts.owners):
             offset = self._offsets[parameter] - owner * self.width
             columns = slice(max(offset, 0), min(offset + parameter.numel(), self.width))
             if columns.start < columns.stop:
-                yield FlatPiece(parameter, slice(columns.start - offset, columns.stop - offset), host, columns)
+                yield FlatSlice(parameter, slice(columns.start - offset, columns.stop - offset), host, columns)
 
-    def pieces_for(self, host: int) -> list[FlatPiece]:
-        return [piece for pieces in self.pieces.values() for piece in pieces if piece.host == host]
+    def slices_for(self, host: int) -> list[FlatSlice]:
+        return [flat_slice for slices in self.slices.values() for flat_slice in slices if flat_slice.host == host]
 
     def columns_of(self, parameters: Iterable[Tensor]) -> list[slice]:
         """Returns the columns in which any of the handled rows has one of the ``parameters``. They may overlap."""
-        return [piece.columns for each in parameters for piece in self.pieces.get(each, ())]
+        return [flat_slice.columns for each in parameters for flat_slice in self.slices.get(each, ())]
 
     def rows(self) -> list[Row]:
         return [tuple(shard for _, shard in self._shards_for(host)) for host in range(self._hosts.num_hosts)]
@@ -85,7 +85,7 @@ class FlatGroup:
     def _shards_for(self, host: int) -> Iterator[tuple[int, Shard]]:
         """Yields shards that cover a row, each after its first column. DeepSpeed's padding becomes shards too."""
         end = 0
-        for parameter, entries, _, columns in self.pieces_for(host):
+        for parameter, entries, _, columns in self.slices_for(host):
             if columns.start > end:
                 yield self._shard(slice(end, columns.start), (columns.start - end,), 0)
             yield self._shard(columns, tuple(parameter.shape), entries.start)
@@ -99,7 +99,7 @@ class FlatGroup:
 
     def is_as_deepspeed_has_it(self) -> bool:
         """Returns whether the parameters are the views that we take them for, and whether the same are this process's."""
-        pairs = zip(self.pieces, self.vectors(), strict=True)
+        pairs = zip(self.slices, self.vectors(), strict=True)
         are_views = all(each.is_contiguous() and each.data_ptr() == vector.data_ptr() for each, vector in pairs)
-        ours = {piece.parameter for piece in self.pieces_for(self._hosts.host)}
+        ours = {flat_slice.parameter for flat_slice in self.slices_for(self._hosts.host)}
         return are_views and ours == {each for each in self._optimizer.params_in_partition[self.index] if each.numel()}

@@ -43,7 +43,7 @@ class FlatWeights:
         self._exchange = exchange
         self._own = own
         prove_all_gather(exchange, groups[0].own, self._by_deepspeed, library())
-        self._parameters = [parameter for group in groups for parameter in group.pieces]
+        self._parameters = [parameter for group in groups for parameter in group.slices]
         self._writes = WriteWatch(self._vectors)
         self._meetings = StoreMeetings(exchange.world)
         self._steps = 0

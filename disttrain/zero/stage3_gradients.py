@@ -18,7 +18,7 @@ from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_reduce_scatter
 from disttrain.driver.gain import OwnExchange
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.worlds.traffic import transpose_wire_bytes
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.stage3_shards import rows_of, shard_entries, without_padding
@@ -42,7 +42,7 @@ class Stage3Gradients:
         trained = [parameter for group in optimizer.fp16_groups for parameter in group]
         self._names = {parameter: f"parameter {index}" for index, parameter in enumerate(trained)}
         self._entries = sum(map(shard_entries, trained))
-        self._held: dict[GradientBlock, int] = {}  # the blocks that have held sums in this step, with their entries
+        self._held: dict[GradientBucket, int] = {}  # the buckets that have held sums in this step, with their entries
         sample = without_padding(trained[0].ds_tensor, trained[0]).to(engine.device, optimizer.communication_data_type)
         prove_reduce_scatter(exchange, sample, 1 / exchange.world.size, self._by_deepspeed, library())
         undo.enter_context(wrapped(optimizer, AVERAGE_AND_SCATTER, self._average_and_scatter))
@@ -50,11 +50,11 @@ class Stage3Gradients:
         undo.enter_context(wrapped(optimizer, "step", self._step))
         undo.enter_context(wrapped(optimizer, "zero_grad", self._zero_grad))
 
-    def _by_deepspeed(self, output: Tensor, piece: Tensor) -> None:
-        """Passes the piece as the gradients of two parameters, so that their order in a row is proven too."""
+    def _by_deepspeed(self, output: Tensor, sample: Tensor) -> None:
+        """Passes the sample as the gradients of two parameters, so that their order in a row is proven too."""
         from deepspeed.runtime.zero.stage3 import reduce_scatter_coalesced
 
-        gradients = [each.flatten() for each in piece.view(self._exchange.world.size, -1).chunk(2, dim=1)]
+        gradients = [each.flatten() for each in sample.view(self._exchange.world.size, -1).chunk(2, dim=1)]
         output.copy_(torch.cat(reduce_scatter_coalesced(gradients, self._engine.optimizer.dp_process_group)))
 
     # --- a bucket ------------------------------------------------------------------------------------------------------
@@ -71,15 +71,15 @@ class Stage3Gradients:
         buffer = joined([_as_rows(gradient, size) for gradient in gradients])
         names = [self._names[each] for each in parameters]
         rows = rows_of(parameters, names, [buffer.dtype] * len(names), exchange.hosts)
-        block = exchange.gradient_block(rows, buffer, exactly=True)
+        bucket = exchange.gradient_bucket(rows, buffer, exactly=True)
         holds = not self._engine.is_gradient_accumulation_boundary() and self._can_hold
         self._own.num_bytes += ring_bytes("reduce_scatter", buffer.nbytes, buffer.is_cuda)
         if holds:
-            self._held[block] = buffer.shape[1]
+            self._held[bucket] = buffer.shape[1]
         else:  # ddp_cast sends the gradients and the weights once each, in 16 bits
             self._own.cast_bytes += 2 * transpose_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
         own = buffer.new_empty(buffer.shape[1])
-        exchange.reduce_scatter_(block, own, buffer, 1 / size, names, holds)
+        exchange.reduce_scatter_(bucket, own, buffer, 1 / size, names, holds)
         shards = own.split([shard_entries(each) for each in parameters])
         return [without_padding(shard, parameter) for shard, parameter in zip(shards, parameters, strict=True)]
 

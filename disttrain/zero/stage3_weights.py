@@ -1,13 +1,13 @@
 """Replaces the all-gathers of ZeRO-3's passes by ones from the host's copy, and tells that copy what happens to the weights.
 
-The copy has fixed blocks, which a forward pass brings up to date in their order, one ahead of the block that it needs.
-DeepSpeed's buckets for prefetching would not do as blocks: they differ after a resume or an evaluation, and so would the result.
+The copy has fixed groups, which a forward pass brings up to date in their order, one ahead of the group that it needs.
+DeepSpeed's buckets for prefetching would not do as groups: they differ after a resume or an evaluation, and so would the result.
 
 Passes gather by ``all_gather_coalesced``. Saving, ``GatheredParameters`` and the small parameters that DeepSpeed keeps whole, its
 *persistent* ones, go through ``all_gather``, which stays DeepSpeed's and exact.
 
 On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that a module waits only for its own
-weights, we have two other streams: one refreshes blocks, and one gathers. Gathered weights get their memory from the computing
+weights, we have two other streams: one refreshes groups, and one gathers. Gathered weights get their memory from the computing
 stream, which can reuse it at once.
 """
 
@@ -32,16 +32,16 @@ from disttrain.zero.backend import ring_bytes
 from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries, whole_parameters
 from disttrain.zero.support import library, trains
 
-BLOCK_ENTRIES = 2**28
-"""A block ends once its parameters have so many entries."""
-BLOCKS_AHEAD = 1
-"""So many blocks travel while the modules of an earlier one compute."""
+GROUP_ENTRIES = 2**28
+"""A group ends once its parameters have so many entries."""
+GROUPS_AHEAD = 1
+"""So many groups travel while the modules of an earlier one compute."""
 _GATHERED_INEXACTLY: set[int] = set()
 """The ``ds_id`` of each parameter whose last gather was from an inexact copy. One ``all_gather`` may be for several engines."""
 
 
 class _CopiedParameters:
-    """The parameters of one block of the copy.
+    """The parameters of one group of the copy.
 
     Attributes:
         refreshed: on a GPU, the event after which the copy may be read.
@@ -55,7 +55,7 @@ class _CopiedParameters:
         self.is_exact = not is_trained or exchange.of_weights is None
         names = [str(index) for index in range(len(parameters))]
         rows = rows_of(parameters, names, [each.ds_tensor.dtype for each in parameters], exchange.hosts)
-        self.weights = exchange.weight_block(rows, lambda: [each.ds_tensor for each in parameters], self.is_exact)
+        self.weights = exchange.weight_copy(rows, lambda: [each.ds_tensor for each in parameters], self.is_exact)
         self._offsets = dict(zip(parameters, self.weights.offsets, strict=True))
 
     def copy_of(self, parameter: Any) -> Tensor:
@@ -95,12 +95,12 @@ class Stage3Weights:
         self._gathering = self._streams.Stream()
         self._outermost: nn.Module | None = None  # the module whose forward pass runs now
         self._is_checked = False  # whether the processes have agreed in this pass on what the copy lacks
-        self._unrefreshed = deque[_CopiedParameters]()  # the blocks that have not got it yet
+        self._unrefreshed = deque[_CopiedParameters]()  # the groups that have not got it yet
         parameters = list(engine.module.parameters())
         self._prove(parameters)
-        self._blocks = _blocks_of(engine, exchange)
-        self._block_of = {parameter: block for block in self._blocks for parameter in block.parameters}
-        self.copy_bytes = exchange.hosts.num_hosts * sum(block.weights.nbytes for block in self._blocks)
+        self._copy_groups = _copy_groups_of(engine, exchange)
+        self._copy_group_of = {parameter: copy_group for copy_group in self._copy_groups for parameter in copy_group.parameters}
+        self.copy_bytes = exchange.hosts.num_hosts * sum(copy_group.weights.nbytes for copy_group in self._copy_groups)
         undo.callback(_release_the_inexact, parameters)
         undo.callback(self._wait_for_our_streams)
         self._watch(engine, undo)
@@ -134,8 +134,8 @@ class Stage3Weights:
             self._computing.wait_stream(self._refreshing)  # the program may now write to the shards
 
     def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        trained = [block.weights for block in self._blocks if block.is_trained]
-        while self._unrefreshed:  # otherwise the copy of an unused block would depend on what DeepSpeed has prefetched
+        trained = [copy_group.weights for copy_group in self._copy_groups if copy_group.is_trained]
+        while self._unrefreshed:  # otherwise the copy of an unused group would depend on what DeepSpeed has prefetched
             self._refresh_the_next()
         self._wait_for_our_streams()
         for weights in trained:
@@ -148,8 +148,8 @@ class Stage3Weights:
         return result
 
     def _begin_anew(self, save_or_load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        for block in self._blocks:
-            block.weights.note_a_save()
+        for copy_group in self._copy_groups:
+            copy_group.weights.note_a_save()
         return save_or_load(*args, **kwargs)
 
     def _wait_for_our_streams(self) -> None:
@@ -161,23 +161,23 @@ class Stage3Weights:
         self._is_checked = True
         self._wait_for_our_streams()
         with self._streams.stream(self._computing):
-            for block in self._blocks:
-                block.weights.allocate(self._exchange.world.device)
-            self._exchange.check(block.weights for block in self._blocks)
+            for copy_group in self._copy_groups:
+                copy_group.weights.allocate(self._exchange.world.device)
+            self._exchange.check(copy_group.weights for copy_group in self._copy_groups)
         self._refreshing.wait_stream(self._computing)
-        self._unrefreshed = deque(self._blocks)
+        self._unrefreshed = deque(self._copy_groups)
 
-    def _refresh_up_to(self, block: _CopiedParameters) -> None:
+    def _refresh_up_to(self, copy_group: _CopiedParameters) -> None:
         """Refreshing all at once would delay the first gather, because nccl starts collectives in the order of their launches."""
-        may_stay = max(0, len(self._blocks) - self._blocks.index(block) - 1 - BLOCKS_AHEAD)
+        may_stay = max(0, len(self._copy_groups) - self._copy_groups.index(copy_group) - 1 - GROUPS_AHEAD)
         while len(self._unrefreshed) > may_stay:
             self._refresh_the_next()
 
     def _refresh_the_next(self) -> None:
-        block = self._unrefreshed.popleft()
+        copy_group = self._unrefreshed.popleft()
         with self._streams.stream(self._refreshing):
-            self._exchange.refresh(block.weights, partial(own_row, block.parameters, self._exchange.world.device))
-        block.refreshed = self._refreshing.record_event()
+            self._exchange.refresh(copy_group.weights, partial(own_row, copy_group.parameters, self._exchange.world.device))
+        copy_group.refreshed = self._refreshing.record_event()
 
     # --- gathering -----------------------------------------------------------------------------------------------------
 
@@ -185,12 +185,12 @@ class Stage3Weights:
         if not self._is_checked:
             self._check()
         ordered = sorted(parameters, key=lambda each: each.ds_id)  # DeepSpeed's order differs between processes
-        copied = [each for each in ordered if each in self._block_of]
-        others = [each for each in ordered if each not in self._block_of]
-        for block in dict.fromkeys(self._block_of[each] for each in copied):
-            self._refresh_up_to(block)
-            self._gathering.wait_event(block.refreshed)
-        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._block_of[each].is_exact)
+        copied = [each for each in ordered if each in self._copy_group_of]
+        others = [each for each in ordered if each not in self._copy_group_of]
+        for copy_group in dict.fromkeys(self._copy_group_of[each] for each in copied):
+            self._refresh_up_to(copy_group)
+            self._gathering.wait_event(copy_group.refreshed)
+        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._copy_group_of[each].is_exact)
         whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
         self._own.num_bytes += ring_bytes("all_gather", whole_bytes, self._exchange.world.device.type == "cuda")
         return _Gathering(copied + others, self._start_gathering(copied, others))
@@ -202,7 +202,7 @@ class Stage3Weights:
             buffer = torch.empty(world.size, sum(map(shard_bytes, copied + others)), dtype=torch.uint8, device=world.device)
         self._gathering.wait_stream(self._computing)  # which may still use that memory
         with self._streams.stream(self._gathering):
-            rows = [self._block_of[each].copy_of(each) for each in copied]
+            rows = [self._copy_group_of[each].copy_of(each) for each in copied]
             if others:
                 rows.append(self._exact_rows(others))
             self._exchange.gather_inside_(buffer, joined(rows))
@@ -248,7 +248,7 @@ class Stage3Weights:
         refuse_a_difference(self._exchange, "all-gather", library(), "" if is_equal else "it puts a parameter together otherwise")
 
 
-def _blocks_of(engine: Any, exchange: FullShard) -> list[_CopiedParameters]:
+def _copy_groups_of(engine: Any, exchange: FullShard) -> list[_CopiedParameters]:
     """Leaves out persistent parameters that train. DeepSpeed gathers them exactly after each step, and a pass only at times."""
     if not exchange.keeps_a_copy:
         return []
@@ -258,7 +258,7 @@ def _blocks_of(engine: Any, exchange: FullShard) -> list[_CopiedParameters]:
     return [
         _CopiedParameters(batch, exchange, is_trained)
         for parameters, is_trained in ((frozen, False), (trained, True))
-        for batch in in_batches(parameters, lambda each: each.ds_numel, BLOCK_ENTRIES)
+        for batch in in_batches(parameters, lambda each: each.ds_numel, GROUP_ENTRIES)
     ]
 
 

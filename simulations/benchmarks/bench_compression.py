@@ -50,7 +50,7 @@ from disttrain.compression import (
     TopK,
 )
 from disttrain.compression.reducers import Exchange, Gather, TwoPhase
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process.start import keep_freed_memory
@@ -171,24 +171,24 @@ def selection_variants(x: Tensor) -> Variants:
 
 def step_variants(x: Tensor) -> Variants:
     """A step of every feedback."""
-    layout = Layout((Unit("x", (x.shape[-1],), 0),), x.shape[-1])
+    layout = Layout((ParameterSlice("x", (x.shape[-1],), 0),), x.shape[-1])
     variants: Variants = {}
     for name, feedback in FEEDBACKS.items():
         strategy = CompressedConfig(compressor=COMPRESSORS[STEP_COMPRESSOR], feedback=feedback, reducer="gather").build()
         strategy.begin(torch.zeros_like(x), layout, StackedWorld(1), seed=0)
-        variants[name] = lambda s=strategy: s.reduce(layout.units, [x])  # type: ignore[misc]
+        variants[name] = lambda s=strategy: s.reduce(layout.params, [x])  # type: ignore[misc]
     return variants
 
 
 def break_even(name: str, d: int, n: int, codecs: dict[str, Timing]) -> dict[str, Any]:
     """B* in Gbit/s for n workers, and with which exchange; see above."""
     e, both, a = (codecs[f"{name}: {operation}"]["seconds"] for operation in ("encode", "sum of 2", "add"))
-    s, compressor, units = both / 2, COMPRESSORS[name], [Unit("x", (d,), 0)]
+    s, compressor, params = both / 2, COMPRESSORS[name], [ParameterSlice("x", (d,), 0)]
     coding: dict[str, tuple[Exchange, float]] = {"gather": (Gather(compressor), e + n * s + a)}
     if n > 2:
         coding["two_phase"] = TwoPhase(compressor, compressor, remembers=True), (1 + 1 / n) * e + 2 * s + (1 + 1 / n) * a
     dense = all_reduce_wire_bytes(2 * d, n)
-    best = {how: 8e-9 * (dense - exchange.wire_bytes(units, n)) / seconds for how, (exchange, seconds) in coding.items()}
+    best = {how: 8e-9 * (dense - exchange.wire_bytes(params, n)) / seconds for how, (exchange, seconds) in coding.items()}
     exchange = max(best, key=lambda how: best[how])
     return {"gigabits_per_second": best[exchange], "exchange": exchange}
 

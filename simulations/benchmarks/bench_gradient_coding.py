@@ -35,7 +35,7 @@ def exchange_of(config: StrategyConfig, shapes: list[tuple[int, int]], device: s
     layout = lay_out([(str(number), torch.empty(shape, device="meta")) for number, shape in enumerate(shapes)])
     g, strategy = torch.randn(1, layout.d, device=device), config.build()
     strategy.begin(g, layout, EventRecordingWorld(2))
-    return partial(strategy.reduce_in_place, layout.units, [unit.flat(g) for unit in layout.units]), g
+    return partial(strategy.reduce_in_place, layout.params, [param.flat(g) for param in layout.params]), g
 
 
 def seconds(act: Callable[[], object]) -> float:

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.hashes import checksum
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import AutoConfig, Strategy, ThinLinkConfig
 from disttrain.strategies.thin_link import defaults
 from disttrain.worlds.process.start import keep_freed_memory
@@ -62,11 +62,11 @@ def transformer(width: int, num_blocks: int = BLOCKS, has_embedding: bool = True
         matrices = {"qkv": (3 * width, width), "out": (width, width), "up": (4 * width, width), "down": (width, 4 * width)}
         shapes |= {f"blocks.{block}.{name}": shape for name, shape in matrices.items()}
         shapes |= {f"blocks.{block}.norm_{number}": (width,) for number in range(2)}
-    units, offset = [], 0
+    params, offset = [], 0
     for name, shape in shapes.items():
-        units.append(Unit(name, shape, offset))
-        offset += units[-1].numel
-    return Layout(tuple(units), offset)
+        params.append(ParameterSlice(name, shape, offset))
+        offset += params[-1].numel
+    return Layout(tuple(params), offset)
 
 
 def seconds_of(function: Callable[[], object]) -> float:
@@ -95,7 +95,7 @@ def measure(layout: Layout, num_fragments: int, unseen_ratio: float, num_rounds:
     generator = torch.Generator().manual_seed(0)
     x = torch.empty(1, layout.d).normal_(std=0.02, generator=generator)
     copy, noise = x.clone(), torch.empty(layout.d + 2**16).normal_(std=3e-4, generator=generator)
-    embedding = layout.units[0]
+    embedding = layout.params[0]
     unseen = (torch.rand(embedding.shape[0], generator=generator) < unseen_ratio).nonzero()[:, 0]
     unseen_rows = embedding.of(x[0])[unseen]
 

@@ -27,7 +27,10 @@ SETTINGS = (
     *("training.steps=320", "training.validate_every=0", "training.validation_batches=48"),
     *("checkpoint.every=0", "launch.threads=1"),
 )
-NOT_ISOTROPIC = (f"strategy.outer_lr={2**defaults.GROWTH_IN_FRAGMENTS}", f"strategy.outer_momentum={defaults.MOMENTUM}")
+NOT_ISOTROPIC = (
+    f"strategy.outer_lr={2**defaults.LR_EXPONENT_IN_FRAGMENTS}",
+    f"strategy.outer_momentum={defaults.OUTER_MOMENTUM}",
+)
 
 
 def loss_of(settings: list[str], strip_width: int | None) -> float:

@@ -59,12 +59,12 @@ def description_of(shapes: Shapes) -> dict[str, Any]:
 def with_experts_apart(layout: Layout, shapes: Shapes) -> Layout:
     """transformers stacks the matrices of a block's experts. The benchmark has a tensor for each, which is the harder case."""
     named = []
-    for unit in layout.units:
-        if len(unit.shape) < 3:
-            named.append((unit.name, torch.empty(unit.shape, device="meta")))
+    for param in layout.params:
+        if len(param.shape) < 3:
+            named.append((param.name, torch.empty(param.shape, device="meta")))
             continue
-        matrix = torch.empty(shapes.width * shapes.inner_width // unit.shape[-1], unit.shape[-1], device="meta")
-        named += [(f"{unit.name}.{number}", matrix) for number in range(unit.numel // matrix.numel())]
+        matrix = torch.empty(shapes.width * shapes.inner_width // param.shape[-1], param.shape[-1], device="meta")
+        named += [(f"{param.name}.{number}", matrix) for number in range(param.numel // matrix.numel())]
     return lay_out(named)
 
 

@@ -14,7 +14,7 @@ from statistics import mean
 import numpy as np
 import torch
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import A2CiD2Config, DPSGDConfig
 from disttrain.strategies.gossip.a2cid2 import chances, chis
 from disttrain.strategies.gossip.engine import GossipConfig
@@ -49,7 +49,7 @@ def main() -> None:
 def exchanges(config: GossipConfig, n: int, seed: int, closer: float) -> float:
     strategy = config.build()
     x = torch.zeros(n, NUMEL, dtype=torch.float64)
-    strategy.begin(x, Layout((Unit("x", (NUMEL,), 0),), NUMEL), StackedWorld(n), seed)
+    strategy.begin(x, Layout((ParameterSlice("x", (NUMEL,), 0),), NUMEL), StackedWorld(n), seed)
     x.normal_(generator=torch.Generator().manual_seed(seed))
     centre = x.mean(0)
     target = closer * (x - centre).norm()

@@ -5,7 +5,7 @@ from math import prod
 import torch
 
 from disttrain.compression import EF14
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
 
@@ -22,8 +22,8 @@ def begun(n, sizes, compressor, feedback, reducer="gather", warmup_steps=0, dtyp
     """A strategy for n workers and parameters of these sizes or shapes."""
     shapes = [(each,) if isinstance(each, int) else each for each in ((sizes,) if isinstance(sizes, int) else sizes)]
     sizes = [prod(shape) for shape in shapes]
-    units = tuple(Unit(f"p{i}", shape, sum(sizes[:i])) for i, shape in enumerate(shapes))
-    layout = Layout(units, sum(sizes))
+    params = tuple(ParameterSlice(f"p{i}", shape, sum(sizes[:i])) for i, shape in enumerate(shapes))
+    layout = Layout(params, sum(sizes))
     strategy = compressed(compressor, feedback, reducer, warmup_steps, **settings)
     strategy.begin(torch.zeros(n, layout.d, dtype=dtype), layout, StackedWorld(n), seed=seed)
     return strategy
@@ -31,8 +31,8 @@ def begun(n, sizes, compressor, feedback, reducer="gather", warmup_steps=0, dtyp
 
 def step(strategy, g):
     """One exchange of all parameters' gradients ``[n, d]``: what the optimizer sees, ``[d]``; None if the step is skipped."""
-    units = strategy.layout.units
-    means = strategy.reduce(units, [unit.flat(g) for unit in units])
+    params = strategy.layout.params
+    means = strategy.reduce(params, [param.flat(g) for param in params])
     return torch.cat([mean[0] for mean in means]) if strategy.before_step() else None
 
 

@@ -46,8 +46,8 @@ def drawn(strategy, seed):
 def mean_of(strategy, gradients, portions=None):
     """Reduces in place, and returns the one mean."""
     gradients = gradients.clone()
-    for units in portions or [strategy.layout.units]:
-        strategy.reduce_in_place(units, [unit.flat(gradients) for unit in units])
+    for params in portions or [strategy.layout.params]:
+        strategy.reduce_in_place(params, [param.flat(gradients) for param in params])
     assert strategy.before_step()
     assert torch.equal(gradients, gradients[:1].expand_as(gradients))
     return gradients[0]
@@ -56,7 +56,7 @@ def mean_of(strategy, gradients, portions=None):
 def entries_of(strategy):
     """Returns each kind of a simulation's states in the parameters' order. It finds their places by sending numbers there."""
     layout, mean = strategy.layout, strategy.mean
-    numbers = {unit.name: unit.flat(torch.arange(1.0, layout.d + 1)[None]) for unit in layout.units}
+    numbers = {param.name: param.flat(torch.arange(1.0, layout.d + 1)[None]) for param in layout.params}
     if isinstance(mean, GroupedMean):
         means = mean.means
         places = {stack.name: mean.stacking.parts(stack).cut(stack.read(numbers))[0] for stack in mean.stacking.stacks}
@@ -65,15 +65,15 @@ def entries_of(strategy):
         places = numbers
     found = {}
     for place, own in means.items():
-        for unit in (unit for unit in own.layout.units if unit.numel):
-            slices = own.compressor.parts(unit.shape, own.world.size)
-            for kind, state in own.memory.of(unit).items():
-                held = slices if "server" in kind else unit
+        for param in (param for param in own.layout.params if param.numel):
+            slices = own.compressor.parts(param.shape, own.world.size)
+            for kind, state in own.memory.of(param).items():
+                held = slices if "server" in kind else param
                 values = state
                 if kind in COMPACT_KINDS:
                     values = torch.zeros(len(state), held.numel)
                     add_error_(values, state.clone(), held.shape, compressor=own.compressor)
                 if "server" in kind:
                     values = slices.join(values)[None]
-                found.setdefault(kind, torch.zeros(len(values), layout.d + 1))[:, places[unit.name][place].long()] = values
+                found.setdefault(kind, torch.zeros(len(values), layout.d + 1))[:, places[param.name][place].long()] = values
     return {kind: values[:, 1:] for kind, values in found.items()}

@@ -15,5 +15,5 @@ def test_an_exchange_sends_the_bytes_that_were_announced(compressor):
     layout = lay_out([("weight", torch.zeros(40, 30)), ("bias", torch.zeros(30))])
     mean.begin(layout, world, torch.float32, torch.device("cpu"), seed=0)
     before = world.traffic.wire_bytes
-    mean.compress(world, layout.units, [torch.randn(3, unit.numel) for unit in layout.units])
+    mean.compress(world, layout.params, [torch.randn(3, param.numel) for param in layout.params])
     assert world.traffic.wire_bytes - before == pytest.approx(mean.wire_bytes, rel=0.02)  # and some flags

@@ -21,7 +21,7 @@ FAULTS = [
     (own.WritesToInput(), "purity", "writes to its input"),
     *((own.DrawsGlobally(source=each), "purity", "global random generator") for each in ("torch", "numpy", "python")),
     (own.CountsCalls(), "purity", "another payload the second time"),
-    (own.NoHeader(), "header", "first byte is its header"),
+    (own.NoHeader(), "header", "first byte is its status byte"),
     (own.ConstantHeader(), "non_finite", "set to nan begins with 1"),
     (own.HidesNaN(), "non_finite", "must decode to NaN"),
     (own.NoCodeForZero(), "zeros", "exactly zero decodes to"),

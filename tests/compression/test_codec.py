@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression.base import from_bytes, pack, packed_bytes, to_bytes, unpack
-from disttrain.compression.sparse import decode_places, encode_places
+from disttrain.compression.sparse import decode_indices, encode_indices
 
 BITS = [1, 2, 4, 8]
 
@@ -68,6 +68,6 @@ def test_any_slice_of_a_payload_can_be_read(dtype, lead):
 def test_places_come_out_again_and_take_at_most_two_bits_more_than_the_best_code(places, more, rows):
     k, d = len(places), max(places) + more
     each = torch.tensor(sorted(places), dtype=torch.int64).expand(rows, k)
-    coded = encode_places(each, d)
-    assert torch.equal(decode_places(coded, k, d), each)
+    coded = encode_indices(each, d)
+    assert torch.equal(decode_indices(coded, k, d), each)
     assert 8 * (coded.shape[-1] - 1) < math.log2(math.comb(d, k)) + 2 * k

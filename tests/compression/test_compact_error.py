@@ -33,11 +33,11 @@ def errors_of(strategy):
 
 
 def rounded(strategy, x, bits):
-    [unit] = strategy.layout.units
+    [param] = strategy.layout.params
     result = torch.empty_like(x)
     for stack in strategy.mean.stacking.stacks:
         coder = RowColumnInTiles(bits=bits).for_shape(stack.shape)
-        stack.write({unit.name: result}, coder.decode(coder.encode(stack.read({unit.name: x})), stack.numel))
+        stack.write({param.name: result}, coder.decode(coder.encode(stack.read({param.name: x})), stack.numel))
     return result
 
 
@@ -74,7 +74,7 @@ def test_the_gradients_are_left_alone_or_overwritten_by_the_same_mean(shape, red
         before = g.clone()
         mean = step(apart, g)
         assert torch.equal(g, before)
-        in_place.reduce_in_place(in_place.layout.units, [g])
+        in_place.reduce_in_place(in_place.layout.params, [g])
         assert torch.equal(g[0], mean)
 
 

@@ -28,7 +28,7 @@ def no_earlier_warnings():
 @pytest.mark.parametrize(
     ("compressor", "words"),
     [
-        (own.NoHeader(), "begins with 0. A payload's first byte is its header"),
+        (own.NoHeader(), "begins with 0. A payload's first byte is its status byte"),
         (own.WrongSize(), r"payload_bytes\(4096\) is 4100, but encode\(\) turns \[1, 4096\] into \[1, 4101\]"),
         (own.ReturnsTuple(), "returns a tuple"),
         (own.DecodesTooFew(), r"returns torch.float32 \[1, 4095\]"),
@@ -167,4 +167,4 @@ except UserError as error:
 def test_a_users_loop_is_refused_on_every_worker(server, tmp_path, call):
     (tmp_path / "loop.py").write_text(SCRIPT.replace("CALL", call))
     code, output = python(server, tmp_path, ["loop.py"], 2)
-    assert (code, output.count("first byte is its header")) == (0, 2), output
+    assert (code, output.count("first byte is its status byte")) == (0, 2), output

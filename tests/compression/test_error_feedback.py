@@ -190,8 +190,8 @@ def test_results_do_not_depend_on_how_parameters_are_grouped(name, reducer, comp
         whole = step(together, g)
         seen = {}
         for group in ([3], [1, 2], [0]):  # backward, as DDP's buckets
-            units = [apart.layout.units[i] for i in group]
-            seen |= zip(group, apart.reduce(units, [unit.of(g) for unit in units]), strict=True)
+            params = [apart.layout.params[i] for i in group]
+            seen |= zip(group, apart.reduce(params, [param.of(g) for param in params]), strict=True)
         assert apart.before_step()
         assert torch.equal(torch.cat([seen[i][0] for i in range(4)]), whole)
     assert same(states(together), states(apart))
@@ -260,9 +260,9 @@ def test_payloads_that_are_gathered_now_take_over_the_servers_errors():
 
 def servers_errors(strategy):
     """The error of the mean of each parameter, put together from the servers' parts."""
-    parts = [strategy.mean.exchange.sizes(unit, strategy.world.size)["server_error"] for unit in strategy.layout.units]
-    by_unit = strategy.local["server_error"].split(parts, dim=-1)
-    return [part.flatten()[: unit.numel] for unit, part in zip(strategy.layout.units, by_unit, strict=True)]
+    parts = [strategy.mean.exchange.sizes(param, strategy.world.size)["server_error"] for param in strategy.layout.params]
+    by_param = strategy.local["server_error"].split(parts, dim=-1)
+    return [part.flatten()[: param.numel] for param, part in zip(strategy.layout.params, by_param, strict=True)]
 
 
 def owed_by_estimates(strategy):

@@ -6,7 +6,7 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.private.owner import invite
 from disttrain.hub.protocol.messages import RunTerms
@@ -19,7 +19,7 @@ from tests.integrations.broken_sites import LEARNED, noise
 from tests.integrations.sites import Site
 
 WORKERS, ENTRIES = 4, 32
-LAYOUT = Layout((Unit("weight", (ENTRIES,), 0),), ENTRIES)
+LAYOUT = Layout((ParameterSlice("weight", (ENTRIES,), 0),), ENTRIES)
 OPTIMA = torch.randn(WORKERS, ENTRIES, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 EVERYBODY = list(range(WORKERS))
 rules = pytest.mark.parametrize("rule", ["ef21", "econtrol"])

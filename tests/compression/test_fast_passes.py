@@ -26,7 +26,7 @@ def with_zeros(shape, ratio, seed):
 @pytest.mark.parametrize("shape", [(0,), (70,), (1, 1, 70), (3, 70), (0, 70), (2, 0)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
 def test_passes_are_their_torch_expressions(monkeypatch, dtype, shape):
-    monkeypatch.setitem(vector_passes.PIECES, "cpu", 32)
+    monkeypatch.setitem(vector_passes.CHUNK_ENTRIES, "cpu", 32)
     x = torch.tensor(SPECIAL, dtype=dtype)[torch.randint(len(SPECIAL), (*shape, 2))][..., 0]  # not contiguous
     assert_same(vector_passes.is_zero(x), x == 0)
     assert vector_passes.num_zeros(x) == (x == 0).sum()
@@ -62,7 +62,7 @@ def test_a_cpu_codes_as_other_devices_do(compressor, d, zeros_ratio, weights, di
         return payloads[1], compressor.decode(payloads, d), own, mean
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(vector_passes.PIECES, "cpu", 1024)
+        patch.setitem(vector_passes.CHUNK_ENTRIES, "cpu", 1024)
         without_kernels = results()
         patch.setattr(sign_kernels, "LEAST_ENTRIES", 1)
         with_kernels = results()

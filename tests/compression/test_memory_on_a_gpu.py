@@ -27,14 +27,14 @@ def begun(shapes, world, reducer="gather"):
     """Returns a mean of signs, and a function that makes an exchange. The first row of each parameter is frozen."""
     layout = lay_out([(str(number), torch.empty(shape)) for number, shape in enumerate(shapes)])
     deltas = gaussian(world.size, layout.d).float()
-    for unit in layout.units:
-        unit.flat(deltas)[:, : unit.shape[-1]] = 0
+    for param in layout.params:
+        param.flat(deltas)[:, : param.shape[-1]] = 0
     deltas, means = deltas.cuda(), torch.zeros(1, layout.d, device="cuda")
     mean = CompressedMean(CompressedMeanConfig(compressor=ScaledSign(), reducer=reducer))
     mean.begin(layout, world, deltas.dtype, deltas.device, seed=0, may_drop=False)
 
     def exchange():
-        mean.compress(world, layout.units, [unit.flat(deltas) for unit in layout.units], into=means.zero_())
+        mean.compress(world, layout.params, [param.flat(deltas) for param in layout.params], into=means.zero_())
         mean.advance()
         return means
 
@@ -42,7 +42,7 @@ def begun(shapes, world, reducer="gather"):
 
 
 def test_twice_the_layers_need_no_more_temporary_memory_than_their_payloads(monkeypatch):
-    monkeypatch.setattr(vector_passes, "OTHER_PIECES", 2 * 64 * 64)
+    monkeypatch.setattr(vector_passes, "CHUNK_ENTRIES_ELSEWHERE", 2 * 64 * 64)
 
     def temporary_bytes(num_layers):
         with FakeCuda(counts_memory=True) as gpu:
@@ -57,8 +57,8 @@ def test_twice_the_layers_need_no_more_temporary_memory_than_their_payloads(monk
 
 @pytest.mark.parametrize("reducer", ["gather", "two_phase"])
 def test_payloads_means_and_errors_do_not_depend_on_what_is_stacked(monkeypatch, reducer):
-    def exchanged(piece_entries):
-        monkeypatch.setattr(vector_passes, "OTHER_PIECES", piece_entries)
+    def exchanged(chunk_entries):
+        monkeypatch.setattr(vector_passes, "CHUNK_ENTRIES_ELSEWHERE", chunk_entries)
         with FakeCuda():
             world = Listening(2)
             mean, exchange = begun([(16, 32), (8, 8), (16, 32), (8, 8), (16, 32)], world, reducer)

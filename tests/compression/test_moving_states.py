@@ -20,7 +20,7 @@ CONFIGS = {"econtrol": EControlConfig(), "ef21": EF21Config(), "two bits": Quant
 def resumed(old, config):
     """Returns a strategy that has begun its first step, by a parameter without entries."""
     new = begun(config, SHAPES, len(old.x))
-    empty = next(unit for unit in new.layout.units if not unit.numel)
+    empty = next(param for param in new.layout.params if not param.numel)
     with small_stacks():
         new.rearrange(old.arrangement)
         restore_states(new, old.shared | old.local)

@@ -44,7 +44,7 @@ def test_a_variant_is_checked_once_and_no_other_is_served(check):
     assert [call.args[2] for call in check.call_args_list] == [torch.float32, torch.bfloat16]
     assert on_gpu.serve(TILES, x)
     assert on_gpu.serve(TILES, x.bfloat16(), x)
-    for change in ({"bits": 2}, {"height": 16}, {"columns": 64}, {"header_bytes": 1}):
+    for change in ({"bits": 2}, {"height": 16}, {"columns": 64}, {"status_bytes": 1}):
         assert not on_gpu.serve_rows(TILES._replace(**change), x)
     for other in (x.half(), x.double(), x.cpu(), x[:, 1:]):
         assert not on_gpu.serve(TILES, other)

@@ -1,4 +1,4 @@
-"""A long vector is worked on in pieces, and nobody can tell."""
+"""A long vector is worked on in chunks, and nobody can tell."""
 
 from itertools import pairwise
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, RandK, ScaledSign, sparse, vector_passes
-from disttrain.compression.vector_passes import pieces
+from disttrain.compression.vector_passes import chunks
 from disttrain.core import random
 
 QUANTIZERS = [
@@ -39,20 +39,20 @@ def test_pieces_change_no_bits(monkeypatch, compressor, d):
     x = torch.randn(2, d)
     x[1, d // 2 :] = torch.nan
     whole = results(compressor, x)
-    monkeypatch.setitem(vector_passes.PIECES, "cpu", 2048)
+    monkeypatch.setitem(vector_passes.CHUNK_ENTRIES, "cpu", 2048)
     for one, other in zip(whole, results(compressor, x), strict=True):
         torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
 
 
 def test_pieces_end_between_blocks_and_bytes():
-    cuts = [(piece.start, piece.stop) for piece in pieces(torch.empty(3, 5), 2**20 + 1, 100)]
+    cuts = [(chunk.start, chunk.stop) for chunk in chunks(torch.empty(3, 5), 2**20 + 1, 100)]
     assert len(cuts) > 3
     assert (cuts[0][0], cuts[-1][1]) == (0, 2**20 + 1)
     assert all(stop == start and stop % 800 == 0 for (_, stop), (start, _) in pairwise(cuts))
 
 
 def test_of_nothing_there_is_one_empty_piece():
-    assert list(pieces(torch.empty(2, 0), 0, 256)) == [slice(0, 0)]
+    assert list(chunks(torch.empty(2, 0), 0, 256)) == [slice(0, 0)]
 
 
 @pytest.mark.parametrize("ratio", [1e-9, 0.01, 0.3, 1.0])

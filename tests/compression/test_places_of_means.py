@@ -22,10 +22,10 @@ def test_a_round_gets_the_means_of_stacked_parameters_in_its_vector(workers, com
     mean = CompressedMean(CompressedMeanConfig(compressor=compressor, feedback=feedback))
     mean.begin(layout, world, torch.float32, torch.device("cpu"), seed=0, may_drop=False)
     deltas, into = torch.randn(workers, layout.d, generator=torch.Generator().manual_seed(0)), torch.zeros(1, layout.d)
-    mean.exchange_update(world, layout.units, [unit.flat(deltas) for unit in layout.units], into=into)
-    for unit in layout.units:
-        expected = unit.flat(deltas).mean(0, keepdim=True)
-        assert (unit.flat(into) - expected).norm() < 0.2 * expected.norm(), unit.name
+    mean.exchange_update(world, layout.params, [param.flat(deltas) for param in layout.params], into=into)
+    for param in layout.params:
+        expected = param.flat(deltas).mean(0, keepdim=True)
+        assert (param.flat(into) - expected).norm() < 0.2 * expected.norm(), param.name
 
 
 class ReturnsItsState(EF21):

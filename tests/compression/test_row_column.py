@@ -12,7 +12,7 @@ from disttrain.compression import EF14, EF21, EF21SGDM, Cast, EControl, NoFeedba
 from disttrain.compression.base import Recurrence
 from disttrain.compression.codecs import VectorRun, compressor_of_mean
 from disttrain.compression.row_column import in_torch, kernels
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager, can_average, codec_spec_for
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.parts import Parts
@@ -196,7 +196,7 @@ def test_pieces_change_nothing(monkeypatch):
     compressor, x = RowColumn(bits=3).for_shape((700, 24 * 3)), gaussian(2, 700 * 72).float()
     with computed_by("torch"):
         payload, y = compressor.encode(x), decoded(compressor, x)
-        monkeypatch.setitem(vector_passes.PIECES, "cpu", 1)
+        monkeypatch.setitem(vector_passes.CHUNK_ENTRIES, "cpu", 1)
         assert torch.equal(compressor.encode(x), payload)
         assert torch.equal(decoded(compressor, x), y)
 
@@ -237,15 +237,15 @@ def test_parts_are_equal_and_join_to_the_whole(shape, count):
 
 def begun(feedback, workers, shapes, device="cpu", **settings):
     sizes = [math.prod(shape) for shape in shapes]
-    layout = Layout(tuple(Unit(f"p{n}", shape, sum(sizes[:n])) for n, shape in enumerate(shapes)), sum(sizes))
+    layout = Layout(tuple(ParameterSlice(f"p{n}", shape, sum(sizes[:n])) for n, shape in enumerate(shapes)), sum(sizes))
     strategy = compressed(RowColumn(), feedback, **settings)
     strategy.begin(torch.zeros(workers, layout.d, device=device), layout, StackedWorld(workers))
     return strategy
 
 
 def mean_of(strategy, g):
-    units = strategy.layout.units
-    return torch.cat(strategy.reduce(units, [unit.flat(g) for unit in units]), dim=1)[0]
+    params = strategy.layout.params
+    return torch.cat(strategy.reduce(params, [param.flat(g) for param in params]), dim=1)[0]
 
 
 @pytest.mark.parametrize("settings", [{"reducer": "gather"}, {"reducer": "two_phase"}, {"group_size": 2}], ids=str)

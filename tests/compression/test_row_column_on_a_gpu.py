@@ -36,10 +36,10 @@ def payloads_of(compressor, d, senders):
     return compressor.encode(x)
 
 
-@pytest.mark.parametrize("piece_entries", [1, 2**25])
+@pytest.mark.parametrize("chunk_entries", [1, 2**25])
 @pytest.mark.parametrize(("senders", "bits"), [(1, 3), (2, 2), (3, 1), (4, 4)])
-def test_a_gpu_decodes_a_mean_to_the_bits_of_a_cpu(monkeypatch, senders, bits, piece_entries):
-    monkeypatch.setattr(vector_passes, "OTHER_PIECES", piece_entries)
+def test_a_gpu_decodes_a_mean_to_the_bits_of_a_cpu(monkeypatch, senders, bits, chunk_entries):
+    monkeypatch.setattr(vector_passes, "CHUNK_ENTRIES_ELSEWHERE", chunk_entries)
     compressor, d = RowColumn(bits=bits).for_shape((257, 40)), 257 * 40
     payloads, expected = payloads_of(compressor, d, senders), torch.zeros(2, d)
     compressor.add_decoded_mean_(expected, payloads)
@@ -56,14 +56,14 @@ def exchange_on_a_gpu(feedback, hosts, shape):
     g = gaussian(1, layout.d).float().cuda()
     mean = CompressedMean(CompressedMeanConfig(compressor=RowColumn(), feedback=feedback))
     mean.begin(layout, world, g.dtype, g.device, seed=0)
-    return lambda: mean.exchange_update(world, layout.units, [g])
+    return lambda: mean.exchange_update(world, layout.params, [g])
 
 
 @pytest.mark.parametrize(("hosts", "most_launches"), [(2, 80), (8, 141), (64, 140)])
 @pytest.mark.parametrize(("feedback", "most_bytes"), [(EControl(), 235), (EF14(), 165)], ids=["econtrol", "ef14"])
 def test_launches_and_bytes_for_an_entry_do_not_grow_with_the_hosts(monkeypatch, feedback, most_bytes, hosts, most_launches):
     shape = (64 * 32, 256)
-    monkeypatch.setattr(vector_passes, "OTHER_PIECES", math.prod(shape))
+    monkeypatch.setattr(vector_passes, "CHUNK_ENTRIES_ELSEWHERE", math.prod(shape))
     with CountingBytes() as gpu:
         exchange = exchange_on_a_gpu(feedback, hosts, shape)
         gpu.forget()

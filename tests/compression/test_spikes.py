@@ -83,8 +83,8 @@ def test_after_any_faults_the_estimates_agree_and_zero_gradients_give_a_zero_mea
     for number in range(8):
         g = gradient(number)
         for _, worker, place, factor in (each for each in faults if each[0] == number):
-            for unit in strategy.layout.units[place : place + 1] or strategy.layout.units:
-                unit.flat(g)[worker] = factor * unit.flat(gradient(number))[worker]
+            for param in strategy.layout.params[place : place + 1] or strategy.layout.params:
+                param.flat(g)[worker] = factor * param.flat(gradient(number))[worker]
         assert (step(strategy, g) is None) == (not g.isfinite().all())
     assert max(each.float().abs().max() for each in feedback_states(strategy).values()) < 300  # a code's bytes are up to 255
     if RULES[rule].means:
@@ -124,7 +124,7 @@ def test_beside_a_nan_the_other_parameters_advance_unless_the_rule_is_a_users(ru
     strategy, g = strategy_of(rule, exchange), gradient(0)
     g[2, 0] = torch.nan
     assert step(strategy, g) is None
-    first, *others = (unit.flat(entries_of(strategy)["estimate"]).any() for unit in strategy.layout.units)
+    first, *others = (param.flat(entries_of(strategy)["estimate"]).any() for param in strategy.layout.params)
     assert not first
     assert others == [is_apart and rule == "econtrol" for is_apart in are_apart]
 
@@ -155,10 +155,10 @@ def test_without_a_spike_the_guard_changes_nothing(rule, monkeypatch):
 def test_a_parameter_may_exceed_its_limit_while_it_stays_below_the_norm_of_all(place, factor, is_kept):
     """The last parameter has a fourteenth of that norm."""
     strategy, g = strategy_of("ef14"), gradient(0)
-    unit = strategy.layout.units[place]
-    unit.flat(g).copy_(unit.flat(g).sign())
+    param = strategy.layout.params[place]
+    param.flat(g).copy_(param.flat(g).sign())
     step(strategy, g)
-    before = unit.flat(entries_of(strategy)["error"]).clone()
-    unit.flat(g).mul_(factor * 1.001)
+    before = param.flat(entries_of(strategy)["error"]).clone()
+    param.flat(g).mul_(factor * 1.001)
     step(strategy, g)
-    assert torch.equal(unit.flat(entries_of(strategy)["error"]), before) != is_kept
+    assert torch.equal(param.flat(entries_of(strategy)["error"]), before) != is_kept

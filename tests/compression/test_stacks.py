@@ -28,8 +28,8 @@ def test_every_entry_is_in_one_stack_and_in_one_part(shapes, num_parts, num_serv
     with small_stacks(entries):
         stacking = stacking_for(EControlConfig(), layout, layout, num_parts, num_servers)
     numbers = torch.arange(1.0, layout.d + 1)[None]
-    vectors, found = {unit.name: unit.flat(numbers) for unit in layout.units}, [numbers[0, :0]]
-    owner = torch.tensor([-1] + [number for number, unit in enumerate(layout.units) for _ in range(unit.numel)])
+    vectors, found = {param.name: param.flat(numbers) for param in layout.params}, [numbers[0, :0]]
+    owner = torch.tensor([-1] + [number for number, param in enumerate(layout.params) for _ in range(param.numel)])
     for stack in stacking.stacks:
         parts = stacking.parts(stack)
         cut_up = parts.cut(stack.read(vectors))
@@ -50,9 +50,9 @@ def test_a_large_model_travels_in_few_messages_of_whole_bands_with_little_paddin
     stacking = stacking_for(EControlConfig(), layout, layout, 8, servers)
     assert len(stacking.messages) < 40
     assert 8 * stacking.part_layout.d < 1.005 * layout.d
-    for unit in (unit for unit in stacking.part_layout.units if unit.shape[0] >= 32 * servers):
-        rows, columns = unit.shape
-        geometry = Geometry.of(unit.numel // servers, columns, 2)
+    for param in (param for param in stacking.part_layout.params if param.shape[0] >= 32 * servers):
+        rows, columns = param.shape
+        geometry = Geometry.of(param.numel // servers, columns, 2)
         assert rows == servers * geometry.bands * geometry.height
     payloads = 2 * (hosts - 1) / hosts
     assert 8 * group_wire_bytes(EControlConfig(), layout, 8, hosts) / layout.d < 2.15 * payloads
@@ -77,9 +77,9 @@ CONFIGS = [
 def test_the_order_and_the_portions_of_gradients_change_no_bit(shapes, config, workers, random):
     at_once, in_portions = begun(config, shapes, workers), begun(config, shapes, workers)
     for step in range(2):
-        units = random.sample(at_once.layout.units, len(shapes))
-        cut = random.randint(1, len(units))
-        portions = [units[:cut], *([unit] for unit in units[cut:])]
+        params = random.sample(at_once.layout.params, len(shapes))
+        cut = random.randint(1, len(params))
+        portions = [params[:cut], *([param] for param in params[cut:])]
         assert torch.equal(mean_of(at_once, drawn(at_once, step)), mean_of(in_portions, drawn(at_once, step), portions))
     assert at_once.world.traffic.wire_bytes == in_portions.world.traffic.wire_bytes
 
@@ -104,7 +104,7 @@ def test_reduce_returns_each_parameters_mean_at_once_and_leaves_the_same_states(
     whole, single = begun(config, SHAPES, 6), begun(config, SHAPES, 6)
     gradients = drawn(whole, 0)
     expected = mean_of(whole, gradients)
-    means = [single.reduce([unit], [unit.flat(gradients)])[0] for unit in reversed(single.layout.units)]
+    means = [single.reduce([param], [param.flat(gradients)])[0] for param in reversed(single.layout.params)]
     assert torch.equal(gradients, drawn(whole, 0))
     assert caplog.text.count("call reduce_in_place()") == 1
     assert (torch.cat(means[::-1], dim=1)[0] - gradients.mean(0)).norm() <= 1.05 * (expected - gradients.mean(0)).norm()
@@ -123,16 +123,16 @@ def test_an_unused_parameter_in_a_stack_gets_zeros_and_keeps_its_states(workers)
         return torch.cat([whole_states(joined_states(strategy), each, strategy.layout, strategy.mean.stacking)[kind]
                           for each, kind in zip(rules, ("estimate", "error"), strict=True)])  # fmt: skip
 
-    before, gradients, (_, norm, _, matrix, *_) = states(), drawn(strategy, 1), strategy.layout.units
-    for unit in (norm, matrix):
-        unit.flat(gradients).zero_()
-    used_by_one = strategy.layout.units[2]
+    before, gradients, (_, norm, _, matrix, *_) = states(), drawn(strategy, 1), strategy.layout.params
+    for param in (norm, matrix):
+        param.flat(gradients).zero_()
+    used_by_one = strategy.layout.params[2]
     used_by_one.flat(gradients)[1:] = 0
     mean = mean_of(strategy, gradients)
-    for unit in (unit for unit in strategy.layout.units if unit.numel):
-        is_unused = unit in (norm, matrix)
-        assert unit.flat(mean).any() != is_unused
-        assert torch.equal(unit.flat(states()), unit.flat(before)) == is_unused
+    for param in (param for param in strategy.layout.params if param.numel):
+        is_unused = param in (norm, matrix)
+        assert param.flat(mean).any() != is_unused
+        assert torch.equal(param.flat(states()), param.flat(before)) == is_unused
 
 
 @pytest.mark.parametrize(("workers", "size"), [(4, 2), (8, 2), (6, 3), (3, 1)])

@@ -26,7 +26,7 @@ any_shapes = st.lists(any_shape, min_size=1, max_size=8)
 
 
 def by_name(layout, x):
-    return {unit.name: unit.flat(x) for unit in layout.units}
+    return {param.name: param.flat(x) for param in layout.params}
 
 
 def without_c():
@@ -40,7 +40,7 @@ def test_every_entry_is_read_once_and_written_back_to_its_place(shapes, num_part
     with small_stacks(entries):
         plan = Tiling(layout, layout, num_parts, num_servers, bits=4)
     numbers = torch.arange(1.0, layout.d + 1)[None]
-    owner = torch.tensor([-1] + [number for number, unit in enumerate(layout.units) for _ in range(unit.numel)])
+    owner = torch.tensor([-1] + [number for number, param in enumerate(layout.params) for _ in range(param.numel)])
     by_c = torch.zeros_like(numbers)
     by_torch = torch.zeros_like(numbers)
     found = 0
@@ -107,7 +107,7 @@ def test_the_mean_in_place_has_the_bits_and_the_bytes_of_the_general_way(shapes,
     assert in_place.mean._in_place is not None
     general.mean._in_place = None
     gradients = drawn(general, 0).to(dtype)
-    portions = [[unit] for unit in in_place.layout.units]
+    portions = [[param] for param in in_place.layout.params]
     assert torch.equal(mean_of(in_place, gradients, portions), mean_of(general, gradients))
     assert in_place.world.traffic.wire_bytes == general.world.traffic.wire_bytes == in_place.mean.wire_bytes
 
@@ -139,9 +139,9 @@ def test_workers_with_different_back_ends_get_equal_bits(workers, config, reduce
 def test_one_entry_that_is_not_finite_stops_only_its_own_step(reducer, number):
     strategy = begun(QuantizedConfig(reducer=reducer), SHAPES, 3)
     gradients = drawn(strategy, 0)
-    units = strategy.layout.units
-    units[number].flat(gradients)[1, 5] = torch.inf
-    means = strategy.reduce(units, [unit.flat(gradients) for unit in units])
+    params = strategy.layout.params
+    params[number].flat(gradients)[1, 5] = torch.inf
+    means = strategy.reduce(params, [param.flat(gradients) for param in params])
     assert means[number][0, 5].isnan()
     assert not strategy.before_step()
     assert mean_of(strategy, drawn(strategy, 1)).isfinite().all()
@@ -150,7 +150,7 @@ def test_one_entry_that_is_not_finite_stops_only_its_own_step(reducer, number):
 def test_a_gradient_of_another_size_never_reaches_a_kernel():
     strategy = begun(QuantizedConfig(), [(128, 64)], 1, entries=2**22)
     with pytest.raises(ValueError, match=r"p0 must have the shape \[workers, 8192\]"):
-        strategy.reduce(strategy.layout.units, [torch.ones(1, 4096)])
+        strategy.reduce(strategy.layout.params, [torch.ones(1, 4096)])
 
 
 def test_a_message_has_no_more_parameters_than_its_table_can_name():

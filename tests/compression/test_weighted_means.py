@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EF21, BlockTopK, Cast, Identity, Int8, NoFeedback, PowerSGD, ScaledSign
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import OneByteConfig
@@ -17,7 +17,7 @@ from disttrain.worlds.host_world import HostWorld
 from disttrain.worlds.messages import Floats, Header, Message
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 
-LAYOUT = Layout((Unit("a", (12, 9), 0), Unit("b", (7,), 108), Unit("c", (7,), 115)), 122)
+LAYOUT = Layout((ParameterSlice("a", (12, 9), 0), ParameterSlice("b", (7,), 108), ParameterSlice("c", (7,), 115)), 122)
 RIDING = [(ScaledSign(block=16), "gather"), (Int8(), "gather"), (BlockTopK(ratio=0.1, block=20), "gather"), (Cast(), "gather")]
 SCALED = [(ScaledSign(block=16), "two_phase"), (PowerSGD(rank=2), "auto"), (Identity(), "all_reduce")]
 CHANGING = torch.tensor([[8, 24, 1], [3, 3, 3], [0, 5, 20], [7, 1, 0], [2, 9, 4]], dtype=torch.float64)
@@ -46,7 +46,7 @@ def exchange(mean, lane, x, work):
     if mean is None:
         return plain(lane, x, work).rows[0]
     whole = torch.zeros_like(x[:1])
-    mean.exchange_update(lane, LAYOUT.units, [unit.flat(x) for unit in LAYOUT.units], Header(work=work), into=whole)
+    mean.exchange_update(lane, LAYOUT.params, [param.flat(x) for param in LAYOUT.params], Header(work=work), into=whole)
     mean.advance()
     return whole[0]
 
@@ -99,8 +99,8 @@ def test_gathered_payloads_follow_a_slow_reference_while_weights_change(compress
         sent = torch.zeros_like(x)
         for row in work.nonzero().flatten():  # the error of an idle worker waits
             errors[row] += x[row]
-            for unit in LAYOUT.units:
-                unit.flat(sent)[row] = compressor.decode(compressor.encode(unit.flat(errors)[row]), unit.numel)
+            for param in LAYOUT.params:
+                param.flat(sent)[row] = compressor.decode(compressor.encode(param.flat(errors)[row]), param.numel)
         errors -= sent
         torch.testing.assert_close(exchange(mean, mean.world, x, work), slow_mean(sent, work))
         torch.testing.assert_close(mean.local["error"], errors)
@@ -112,8 +112,8 @@ def test_scaled_vectors_lose_nothing_while_weights_change(compressor, reducer):
     for x, work in zip(vectors(5, 3), CHANGING, strict=True):
         owed = owed + slow_mean(x, work) - exchange(mean, mean.world, x, work)
     errors = mean.local["error"].mean(0)
-    for unit in LAYOUT.units if reducer == "two_phase" else ():
-        unit.flat(errors).add_(mean.memory.of(unit)["server_error"].flatten()[: unit.numel])
+    for param in LAYOUT.params if reducer == "two_phase" else ():
+        param.flat(errors).add_(mean.memory.of(param)["server_error"].flatten()[: param.numel])
     torch.testing.assert_close(errors, owed)
 
 

@@ -34,7 +34,7 @@ def test_parameters_keep_their_values_and_become_views(widths, alignment):
 @given(sizes, st.sampled_from([1, 16, 256]))
 def test_every_parameter_starts_at_a_multiple_of_the_alignment(widths, alignment):
     layout = FlatParameters(mlp(widths), alignment).layout
-    assert all(unit.offset % alignment == 0 for unit in layout.units)
+    assert all(param.offset % alignment == 0 for param in layout.params)
     assert layout.numel == sum(p.numel() for p in mlp(widths).parameters())
     assert layout.d % alignment == 0
 
@@ -44,8 +44,8 @@ def test_padding_stays_zero_through_training(widths):
     module = mlp(widths)
     flat = FlatParameters(module)
     inside = torch.zeros(flat.layout.d, dtype=torch.bool)
-    for unit in flat.layout.units:
-        inside[unit.offset : unit.offset + unit.numel] = True
+    for param in flat.layout.params:
+        inside[param.offset : param.offset + param.numel] = True
     optimizer = torch.optim.AdamW(module.parameters(), 0.1)
     module(torch.randn(3, widths[0])).sum().backward()
     optimizer.step()
@@ -57,7 +57,7 @@ def test_rows_of_several_workers_have_the_same_views():
     x = torch.randn(5, layout.d)
     weight = dict(layout.named(x))["0.weight"]
     assert weight.shape == (5, 4, 3)
-    assert torch.equal(weight[2], layout.units[0].of(x[2]))
+    assert torch.equal(weight[2], layout.params[0].of(x[2]))
 
 
 def test_tied_parameters_appear_once_and_frozen_ones_not():
@@ -65,7 +65,7 @@ def test_tied_parameters_appear_once_and_frozen_ones_not():
     module["b"].weight = module["a"].weight
     module["c"].requires_grad_(False)
     flat = FlatParameters(module)
-    assert [unit.name for unit in flat.layout.units] == ["a.weight"]
+    assert [param.name for param in flat.layout.params] == ["a.weight"]
     assert module["b"].weight is module["a"].weight
 
 

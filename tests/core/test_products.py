@@ -90,7 +90,7 @@ def test_more_adapters_of_one_shape_launch_no_more_kernels(gpu):
     def kernels(number):
         layout = lay_out([(str(each), torch.empty((4, 32) if each % 2 else (32, 4))) for each in range(number)])
         mean = gaussian(1, layout.d).float()
-        expected, there = torch.cat([isotropic(unit.of(mean[0])).flatten() for unit in layout.units]), mean.cuda()
+        expected, there = torch.cat([isotropic(param.of(mean[0])).flatten() for param in layout.params]), mean.cuda()
         gpu.forget()
         map_matrices_(isotropic, there, layout, CUDA, model_entries=2**20)
         launched = gpu.kernels.total()
@@ -114,7 +114,7 @@ def test_a_gpu_and_a_cpu_put_parameters_into_a_message_in_the_same_order(gpu, co
     for each in (x, x.cuda()):
         mean, world = CompressedMean(CompressedMeanConfig(compressor=compressor)), Listening(1)
         mean.begin(layout, world, x.dtype, each.device, seed=0)
-        mean.compress(world, layout.units, [unit.flat(each) for unit in layout.units])
+        mean.compress(world, layout.params, [param.flat(each) for param in layout.params])
     assert received
     torch.testing.assert_close(received[: len(received) // 2], received[len(received) // 2 :], rtol=0.01, atol=0.05)
 

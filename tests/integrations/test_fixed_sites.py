@@ -140,7 +140,7 @@ def test_writes_in_place_stay_and_are_the_result_if_all_sites_make_the_same(work
     for alike, unlike, _ in everybody:
         assert (alike == 2).all()
         assert torch.equal(unlike, everybody[0][1])
-    assert sum("not alike in all sites" in line for line in everybody[0][2]) == 1
+    assert sum("not alike in all workers" in line for line in everybody[0][2]) == 1
 
 
 def with_two_optimizers(world, sites):

@@ -211,12 +211,12 @@ def a_factor():
 
 def swapped_shards(world):
     """The second host's processes join the other shard's group."""
-    from disttrain.worlds.site_world import SiteWorld
+    from disttrain.worlds.sharded_world import ShardedWorld
 
-    lane_of_peers = SiteWorld._lane_of_peers
+    lane_of_peers = ShardedWorld._lane_of_peers
     crossed = [0, 3] if world.rank in (0, 3) else [1, 2]
     return patch.object(
-        SiteWorld, "_lane_of_peers", lambda self, name, peers: lane_of_peers(self, name, peers._replace(across=crossed))
+        ShardedWorld, "_lane_of_peers", lambda self, name, peers: lane_of_peers(self, name, peers._replace(across=crossed))
     )
 
 

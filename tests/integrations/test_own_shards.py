@@ -202,7 +202,7 @@ def recorded(world, reducer):
 
     def gradients(each):
         named = dict(each.model.named_parameters())
-        return torch.cat([shard_of(named[unit.name].grad).flatten() for unit in layout.units])
+        return torch.cat([shard_of(named[param.name].grad).flatten() for param in layout.params])
 
     for step in range(3):
         for own, other in zip(apart.model.parameters(), loop.model.parameters(), strict=True):
@@ -228,8 +228,8 @@ def test_the_peers_compute_what_the_rows_of_a_simulation_do(workers, hosts, redu
         mean.begin(stacking.part_layout, world, torch.float32, torch.device("cpu"), 0)
         for step in range(3):
             own, means = (torch.stack([steps[step][kind] for _, steps in found[place::2]]) for kind in range(2))
-            own, means = ({unit.name: unit.flat(each) for unit in layout.units} for each in (own, means))
-            rows, _ = mean.compress(world, stacking.part_layout.units, [stack.read(own) for stack in stacking.stacks])
+            own, means = ({param.name: param.flat(each) for param in layout.params} for each in (own, means))
+            rows, _ = mean.compress(world, stacking.part_layout.params, [stack.read(own) for stack in stacking.stacks])
             mean.advance()
             for stack, row in zip(stacking.stacks, rows, strict=True):
                 assert torch.equal(stack.read(means), row.expand(hosts, -1))

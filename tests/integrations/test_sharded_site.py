@@ -11,7 +11,7 @@ import disttrain
 from disttrain.core.dtensors import is_sharded
 from disttrain.core.errors import UserError
 from disttrain.worlds.packing import unpack
-from disttrain.worlds.site_group import ShardGroup
+from disttrain.worlds.shard_group import ShardGroup
 from tests.integrations.hosts import said
 from tests.integrations.sharded_site import AUTO, ISOTROPIC, STEPS, LoneSite, a_line, model_in
 from tests.optim.sharded_modules import give_gradients, mesh_of

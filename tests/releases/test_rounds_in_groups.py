@@ -43,7 +43,7 @@ def test_retired_kinds_of_co2_keep_their_clip_penalty_and_delta(workers, group_s
 
 
 def packed(vector, layout):
-    return torch.cat([unit.flat(vector) for unit in layout.units], dim=1)
+    return torch.cat([param.flat(vector) for param in layout.params], dim=1)
 
 
 @pytest.mark.parametrize(("name", "kinds"), [("co2", ("sent", "landed", "error.0")), ("gossip", ("landed",))])

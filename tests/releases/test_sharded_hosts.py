@@ -30,7 +30,9 @@ def write_the_restored_pieces():
 
     def read_and_write(self, *arguments):
         read(self, *arguments)
-        torch.save({name: each.clone() for name, each in self.weights.pieces().items()}, f"pieces_{os.environ['RANK']}.pt")
+        torch.save(
+            {name: each.clone() for name, each in self.weights.parameter_states().items()}, f"pieces_{os.environ['RANK']}.pt"
+        )
 
     CheckpointParts.read = read_and_write
 

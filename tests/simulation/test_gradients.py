@@ -48,8 +48,8 @@ def one_by_one(replicas, inputs, targets):
         loss = F.cross_entropy(module(inputs[worker]), targets[worker])
         loss.backward()
         losses.append(loss.detach())
-        for unit in replicas.layout.units:
-            unit.of(rows[worker]).copy_(module.get_parameter(unit.name).grad)
+        for param in replicas.layout.params:
+            param.of(rows[worker]).copy_(module.get_parameter(param.name).grad)
     return torch.stack(losses), rows
 
 

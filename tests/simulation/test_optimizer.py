@@ -48,8 +48,8 @@ def expected_rows(build, moves):
             if not moves[step, worker]:
                 continue
             gradient = draw(step, replicas.layout.d)[worker]
-            for unit in replicas.layout.units:
-                module.get_parameter(unit.name).grad = unit.of(gradient).clone()
+            for param in replicas.layout.params:
+                module.get_parameter(param.name).grad = param.of(gradient).clone()
             for group, peak in zip(optimizer.param_groups, peaks, strict=True):
                 group["lr"] = peak * schedule(updates)
             optimizer.step()
@@ -63,8 +63,8 @@ def stepped_rows(build, moves):
     optimizer = RowOptimizer(replicas, build, schedule)
     for step in range(STEPS):
         gradient = draw(step, replicas.layout.d)
-        for unit, after in zip(replicas.layout.units, [*replicas.layout.units[1:], None], strict=True):
-            gradient[:, unit.offset + unit.numel : after.offset if after else None] = 0
+        for param, after in zip(replicas.layout.params, [*replicas.layout.params[1:], None], strict=True):
+            gradient[:, param.offset + param.numel : after.offset if after else None] = 0
         optimizer.step(gradient, moves[step])
     return replicas.x, optimizer
 
@@ -103,5 +103,5 @@ def test_a_scalar_parameter_is_averaged_and_stepped():
     engine = Engine(replicas, DDPConfig().build(), StackedWorld(3), lambda module: optim.SGD(module.parameters(), 0.1))
     gradients = torch.arange(3.0)[:, None].expand_as(replicas.x).clone()  # 1 on average
     engine.step(gradients)
-    gain = next(unit for unit in replicas.layout.units if unit.name == "gain")
+    gain = next(param for param in replicas.layout.params if param.name == "gain")
     assert gain.of(replicas.x).tolist() == pytest.approx([0.9] * 3)

@@ -20,10 +20,10 @@ def drive(gpu, strategy, shapes=SHAPES, steps=STEPS, workers=4):
         gpu.forget()
         gradients = x * torch.arange(1, workers + 1, device="cuda")[:, None]
         if strategy.gradients_due and strategy.gradients is not None:
-            parts = strategy.reduce(layout.units, [unit.flat(gradients) for unit in layout.units])
+            parts = strategy.reduce(layout.params, [param.flat(gradients) for param in layout.params])
             gradients = torch.zeros_like(x)
-            for unit, part in zip(layout.units, parts, strict=True):
-                unit.flat(gradients).copy_(part)
+            for param, part in zip(layout.params, parts, strict=True):
+                param.flat(gradients).copy_(part)
         if strategy.before_step():
             x -= 0.01 * gradients
             strategy.after_step()

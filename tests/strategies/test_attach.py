@@ -75,7 +75,7 @@ class GatheredMean(Strategy):
     """Averages parameter by parameter from gathered gradients: a strategy with a `reduce` of its own."""
 
     def reduce(self, units, gradients):
-        assert [g.shape for g in gradients] == [(1, unit.numel) for unit in units]
+        assert [g.shape for g in gradients] == [(1, param.numel) for param in units]
         return [self.world.gather(g).mean(1) for g in gradients]
 
 

@@ -224,8 +224,8 @@ def sends_with_unused(world):
         (model(inputs, expert) - targets).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    (unit,) = [unit for unit in strategy.layout.units if unit.name == "odd.weight"]
-    left = strategy.mean.memory.of(unit)["error"].view(3, 16)
+    (param,) = [param for param in strategy.layout.params if param.name == "odd.weight"]
+    left = strategy.mean.memory.of(param)["error"].view(3, 16)
     return start - module.odd.weight.detach(), total, left
 
 

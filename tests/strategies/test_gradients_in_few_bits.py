@@ -13,7 +13,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
 from disttrain.integrations.choice import chosen
 from disttrain.optim import SOAP, build_param_groups
-from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
+from disttrain.optim.trial_steps import TrialTensors, write_trial_steps
 from disttrain.strategies import CompressedConfig, DDPCastConfig, EControlConfig, EF21Config
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds import StackedWorld
@@ -100,7 +100,7 @@ def test_a_trial_step_is_the_optimizers_own_and_writes_no_state(build):
     for _ in range(4):
         optimizer.zero_grad()
         loss_of(model, torch.randn(8, 16, generator=generator)).backward()
-        places = {p: TrialPlace(p.detach().clone(), 2 * p.grad, 0.5, torch.empty_like(p)) for p in model.parameters()}
+        places = {p: TrialTensors(p.detach().clone(), 2 * p.grad, 0.5, torch.empty_like(p)) for p in model.parameters()}
         state = copy.deepcopy(optimizer.state_dict()["state"])
         write_trial_steps(optimizer, places)
         torch.testing.assert_close(optimizer.state_dict()["state"], state, rtol=0, atol=0)

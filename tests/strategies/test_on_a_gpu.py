@@ -42,7 +42,7 @@ def exchange(gpu, config, shapes, workers=2):
     strategy.begin(x, layout, StackedWorld(workers))
     for _ in range(2):
         gpu.forget()
-        strategy.reduce(layout.units, [unit.flat(x) for unit in layout.units])
+        strategy.reduce(layout.params, [param.flat(x) for param in layout.params])
         assert strategy.before_step()
 
 

@@ -111,8 +111,8 @@ def test_steps_follow_the_gradient_on_average():
         strategy.probe(lambda: strategy.x @ slope)
         assert strategy.before_step()
         strategy.after_step()
-    for unit in strategy.layout.units:
-        torch.testing.assert_close(-unit.flat(strategy.x[0]) / (4000 * 1e-4), unit.flat(slope), rtol=0, atol=0.6)
+    for param in strategy.layout.params:
+        torch.testing.assert_close(-param.flat(strategy.x[0]) / (4000 * 1e-4), param.flat(slope), rtol=0, atol=0.6)
     assert strategy.x.count_nonzero() == 8, "what lies between parameters stays zero"
 
 

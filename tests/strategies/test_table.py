@@ -88,8 +88,8 @@ def simulated(name, world, may_average_gradients=True, **settings):
             if isinstance(strategy, ForwardOnly):
                 strategy.probe(lambda step=step: torch.stack([loss_of(row, worker, step) for worker, row in enumerate(rows)]))
             for worker, row in () if isinstance(strategy, ForwardOnly) else enumerate(rows):
-                for unit, gradient in zip(layout.units, gradients_of(row, worker, step), strict=True):
-                    unit.of(gradients[worker]).copy_(gradient)
+                for param, gradient in zip(layout.params, gradients_of(row, worker, step), strict=True):
+                    param.of(gradients[worker]).copy_(gradient)
             engine.step(gradients)
         return torch.cat([each.flatten() for _, each in layout.named(strategy.finish()[0])])
 

@@ -70,7 +70,7 @@ def begun(name, options, n, x):
 def step(strategy, gradients):
     """A step of plain gradient descent with each worker's ``gradients [n, d]``."""
     if strategy.gradients is not None:
-        gradients = torch.cat(strategy.reduce(LAYOUT.units, [unit.flat(gradients) for unit in LAYOUT.units]), dim=1)
+        gradients = torch.cat(strategy.reduce(LAYOUT.params, [param.flat(gradients) for param in LAYOUT.params]), dim=1)
     assert strategy.before_step()
     strategy.x -= 0.1 * gradients
     strategy.after_step()
@@ -78,7 +78,7 @@ def step(strategy, gradients):
 
 def frozen_entries(kind, seed):
     generator, frozen = torch.Generator().manual_seed(seed), torch.zeros(LAYOUT.d, dtype=torch.bool)
-    matrix, place = LAYOUT.units[0].of(frozen), int(torch.randint(9, (), generator=generator))
+    matrix, place = LAYOUT.params[0].of(frozen), int(torch.randint(9, (), generator=generator))
     if kind == "scattered":
         return torch.rand(LAYOUT.d, generator=generator) < 0.5
     {"rows": matrix[place::2], "column": matrix[:, place], "one": matrix[place, place]}[kind].fill_(True)
@@ -138,7 +138,7 @@ def test_what_one_worker_alone_changes_reaches_all(reducer):
 @pytest.mark.parametrize(("name", "options"), [("thin_link", ROUNDS), ("local_sgd", ROUNDS), ("compressed", {})])
 def test_entries_that_are_frozen_later_come_to_rest(name, options, reducer, kind):
     frozen, gradients = frozen_entries(kind, 0), gaussian(40, 3, LAYOUT.d, seed=1, dtype=torch.float32)
-    frozen[LAYOUT.units[1].offset :] = False
+    frozen[LAYOUT.params[1].offset :] = False
     strategy = begun(name, options | {"compressor": ScaledSign(), "reducer": reducer}, 3, torch.ones(LAYOUT.d))
     for number, each in enumerate(gradients):
         step(strategy, each if number < 6 else each * ~frozen)
@@ -167,8 +167,8 @@ def test_the_momentum_pull_leaves_frozen_rows_and_columns_of_muon_alone():
     strategy = strategies["thin_link"](period=2, delay=1).build()
     engine = Engine(Replicas(module, 3), strategy, StackedWorld(3), MuonConfig(weight_decay=0).build)
     before, moving = strategy.x[0].clone(), torch.zeros(strategy.layout.d, dtype=torch.bool)
-    for unit in strategy.layout.units:
-        unit.of(moving)[2:, 1:] = True
+    for param in strategy.layout.params:
+        param.of(moving)[2:, 1:] = True
     for gradients in gaussian(9, 3, strategy.layout.d, seed=0, dtype=torch.float32):
         engine.step(gradients * moving)
     assert "momentum_pull" in strategy.description
@@ -234,9 +234,9 @@ def thin_link():
 
 def test_rows_and_processes_agree_with_frozen_entries(workers):
     recordings = workers(3, record, thin_link, False, pruning_optimizer)
-    for unit in FlatParameters(build_model()).layout.units:
+    for param in FlatParameters(build_model()).layout.params:
         for each in recordings:
-            unit.of(each.gradients)[..., ::3] = 0
+            param.of(each.gradients)[..., ::3] = 0
     compare(recordings, thin_link, 0.0, False)
 
 

@@ -9,7 +9,7 @@ import disttrain.strategies
 
 FOLDER = Path(disttrain.strategies.__file__).parent
 OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py")
-SHARDING = {"sharded", "is_sharded", "is_joined", "is_leader", "SiteWorld", "ShardedPart", "ShardGroup"}
+SHARDING = {"sharded", "is_sharded", "is_joined", "is_leader", "ShardedWorld", "ShardedPart", "ShardGroup"}
 
 
 def files_that_read(names):

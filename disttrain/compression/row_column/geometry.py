@@ -3,14 +3,14 @@
 A vector is read as rows of equal length, and the rows as *bands* of equal height. Zeros fill the last band. Each band has column
 scales of its own, so it is coded within the cache, and stacked experts hardly share scales.
 
-After the header, each band has a bfloat16 for each row, a byte for each column, and then the packed integers of each row.
+After the status byte, each band has a bfloat16 for each row, a byte for each column, and then the packed integers of each row.
 With three bits, a row has the two lower bits of all its integers, and then their highest.
 """
 
 from functools import cache
 from typing import NamedTuple
 
-from disttrain.compression.base import HEADER_BYTES, ceil_div
+from disttrain.compression.base import STATUS_BYTES, ceil_div
 from disttrain.worlds.parts import as_matrix
 
 BAND_ROWS = 128
@@ -26,8 +26,8 @@ ROW_OF_A_VECTOR = 256
 TILE_HEIGHTS = (8, 16, 32, 64, 128)
 TILE_WIDTHS = (32, 64, 128, 256)
 """The sides that a tile of `tiles/` can have. A tile is coded as one band."""
-TILES_HEADER_BYTES = 16
-"""With this header, a payload of tiles is a multiple of the 16 bytes that nccl copies at a time."""
+TILES_STATUS_BYTES = 16
+"""With this status byte, a payload of tiles is a multiple of the 16 bytes that nccl copies at a time."""
 
 
 @cache
@@ -55,8 +55,8 @@ class Geometry(NamedTuple):
     bands: int
     height: int
     columns: int
-    header_bytes: int = HEADER_BYTES
-    """Only the header's first byte is read. Further ones keep the bands at aligned addresses."""
+    status_bytes: int = STATUS_BYTES
+    """Only the status byte's first byte is read. Further ones keep the bands at aligned addresses."""
 
     @classmethod
     def of(cls, d: int, columns: int, bits: int) -> "Geometry":
@@ -68,12 +68,12 @@ class Geometry(NamedTuple):
 
     @classmethod
     def of_tiles(cls, count: int, height: int, width: int, bits: int) -> "Geometry":
-        return cls(bits, count, height, width, TILES_HEADER_BYTES)
+        return cls(bits, count, height, width, TILES_STATUS_BYTES)
 
     @property
     def has_tiles(self) -> bool:
         """Whether the bands are tiles. A vector then fills all of them."""
-        return self.header_bytes == TILES_HEADER_BYTES
+        return self.status_bytes == TILES_STATUS_BYTES
 
     @property
     def band_entries(self) -> int:
@@ -86,4 +86,4 @@ class Geometry(NamedTuple):
 
     @property
     def payload_bytes(self) -> int:
-        return self.header_bytes + self.bands * self.band_bytes
+        return self.status_bytes + self.bands * self.band_bytes

@@ -1,6 +1,6 @@
 """Codes and decodes whole vectors by the functions of `bands.py`, on any device. `compressor.py` calls this.
 
-A *band* is a group of a matrix's rows (`geometry.py`). A *piece* is the bands that are computed at a time, which limits the
+A *band* is a group of a matrix's rows (`geometry.py`). A *chunk* is the bands that are computed at a time, which limits the
 temporaries. An entry decodes to its *level* times its row's scale. In shapes, n counts the senders.
 """
 
@@ -12,10 +12,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain.compression.base import HEADER_BYTES, Recurrence, header
+from disttrain.compression.base import STATUS_BYTES, Recurrence, header
 from disttrain.compression.row_column import bands
 from disttrain.compression.row_column.geometry import Geometry
-from disttrain.compression.vector_passes import piece_entries
+from disttrain.compression.vector_passes import chunk_entries
 
 
 def dtype_of_temporaries(x: Tensor) -> torch.dtype:
@@ -28,27 +28,27 @@ def encode(g: Tensor, geometry: Geometry, rule: Recurrence, old: Mapping[str, Te
     payloads = []
     norms = []
     dtype = dtype_of_temporaries(g)
-    for piece in _pieces(g, geometry, piece_entries(g)):
-        x = piece.in_bands(g)
-        error, estimate = (piece.in_bands(old[kind]) if kind in old else None for kind in ("error", "estimate"))
+    for chunk in _chunks(g, geometry, chunk_entries(g)):
+        x = chunk.in_bands(g)
+        error, estimate = (chunk.in_bands(old[kind]) if kind in old else None for kind in ("error", "estimate"))
         # New states are written in place where that is possible, and otherwise copied below.
-        outs = {f"new_{kind}": piece.in_bands(state) for kind, state in new.items() if piece.is_a_view_of(state)}
+        outs = {f"new_{kind}": chunk.in_bands(state) for kind, state in new.items() if chunk.is_a_view_of(state)}
         payload, row_norms, *states = bands.encode_with_feedback(x, error, estimate, rule, geometry.bits, dtype, **outs)
         for kind, state in zip(("error", "estimate"), states, strict=True):
             if state is not None and state is not outs.get(f"new_{kind}"):
-                new[kind][..., piece.entries] = piece.as_vectors(state, new[kind])
-        payloads.append(payload.view(*g.shape[:-1], piece.count * geometry.band_bytes))
-        norms.append(row_norms.view(*g.shape[:-1], piece.count * geometry.height))
+                new[kind][..., chunk.entries] = chunk.as_vectors(state, new[kind])
+        payloads.append(payload.view(*g.shape[:-1], chunk.count * geometry.band_bytes))
+        norms.append(row_norms.view(*g.shape[:-1], chunk.count * geometry.height))
     largest = (norms[0] if len(norms) == 1 else torch.cat(norms, dim=-1)).amax(-1)  # NaN, if any norm is
-    headers = header(largest < torch.inf).expand(*g.shape[:-1], geometry.header_bytes)
-    return torch.cat([headers, *payloads], dim=-1)
+    statuses = header(largest < torch.inf).expand(*g.shape[:-1], geometry.status_bytes)
+    return torch.cat([statuses, *payloads], dim=-1)
 
 
 def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], geometry: Geometry) -> None:
     """``out [..., d] +=`` the weighted sum of decoded ``payloads [..., n, bytes]``, in the senders' order."""
-    for piece in _pieces(payloads, geometry, piece_entries(payloads)):
-        levels, row_scales = _decoded(payloads, piece)
-        sums = out[..., piece.entries]
+    for chunk in _chunks(payloads, geometry, chunk_entries(payloads)):
+        levels, row_scales = _decoded(payloads, chunk)
+        sums = out[..., chunk.entries]
         values = (levels * row_scales).flatten(-3)[..., : sums.shape[-1]]
         for sender, weight in zip(values.to(out.dtype).unbind(-2), weights, strict=True):
             if weight != 1:
@@ -62,14 +62,14 @@ def decode_mean(payloads: Tensor, geometry: Geometry, in_any_order: bool, out: T
     If n is a power of two, an entry times 1 / n is still exact. A sum in the senders' order then has the same bits as there.
     """
     senders = payloads.shape[-2]
-    for piece in _pieces(payloads, geometry, 2 * piece_entries(payloads)):  # it needs half the temporaries of encoding
-        levels, row_scales = _decoded(payloads, piece)
-        shape = (piece.count, geometry.height, geometry.columns)
-        is_padded = piece.entries.stop > out.shape[-1]
+    for chunk in _chunks(payloads, geometry, 2 * chunk_entries(payloads)):  # it needs half the temporaries of encoding
+        levels, row_scales = _decoded(payloads, chunk)
+        shape = (chunk.count, geometry.height, geometry.columns)
+        is_padded = chunk.entries.stop > out.shape[-1]
         if is_padded:
             mean = out.new_empty(*out.shape[:-1], *shape)
         else:
-            mean = out[..., piece.entries].unflatten(-1, shape)
+            mean = out[..., chunk.entries].unflatten(-1, shape)
         # `levels` is [..., n, bands, height, columns], so the senders are its axis -4.
         if in_any_order and senders > 1:
             torch.sum(levels * (row_scales / senders), dim=-4, out=mean)
@@ -79,12 +79,12 @@ def decode_mean(payloads: Tensor, geometry: Geometry, in_any_order: bool, out: T
             for sender_levels, sender_scales in zip(levels.unbind(-4), row_scales.unbind(-4), strict=True):
                 total = torch.addcmul(total, sender_levels, sender_scales, value=1 / senders, out=mean)
         if is_padded:
-            out[..., piece.entries] = piece.as_vectors(mean, out)
+            out[..., chunk.entries] = chunk.as_vectors(mean, out)
     return out
 
 
 @dataclass(frozen=True)
-class _Piece:
+class _Chunk:
     """The ``count`` bands of each vector, from band ``first`` on, that are computed together."""
 
     geometry: Geometry
@@ -100,7 +100,7 @@ class _Piece:
         return slice(self.first * self.geometry.band_entries, (self.first + self.count) * self.geometry.band_entries)
 
     def in_bands(self, x: Tensor) -> Tensor:
-        """Returns this piece of vectors ``[..., d]`` as contiguous bands ``[vectors · count, height, columns]``."""
+        """Returns this chunk of vectors ``[..., d]`` as contiguous bands ``[vectors · count, height, columns]``."""
         missing = self.entries.stop - x.shape[-1]
         x = F.pad(x[..., self.entries], (0, missing)) if missing > 0 else x[..., self.entries]
         return x.reshape(-1, self.geometry.height, self.geometry.columns).contiguous()
@@ -115,21 +115,21 @@ class _Piece:
         return padded[..., : like.shape[-1] - self.entries.start]
 
 
-def _pieces(x: Tensor, geometry: Geometry, entries: int) -> Iterator[_Piece]:
-    """Yields pieces of about so many ``entries`` in all, for as many vectors as ``x [..., any]`` has."""
+def _chunks(x: Tensor, geometry: Geometry, entries: int) -> Iterator[_Chunk]:
+    """Yields chunks of about so many ``entries`` in all, for as many vectors as ``x [..., any]`` has."""
     max_bands = max(1, entries // max(1, prod(x.shape[:-1]) * geometry.band_entries))
     for first in range(0, geometry.bands, max_bands):
-        yield _Piece(geometry, first, min(max_bands, geometry.bands - first))
+        yield _Chunk(geometry, first, min(max_bands, geometry.bands - first))
 
 
-def _decoded(payloads: Tensor, piece: _Piece) -> tuple[Tensor, Tensor]:
-    """Returns a piece's levels ``[..., count, height, columns]``, and its rows' scales: NaN if the input was not finite."""
-    geometry = piece.geometry
-    by_band = payloads[..., geometry.header_bytes :].unflatten(-1, (geometry.bands, geometry.band_bytes))[..., piece.bands, :]
+def _decoded(payloads: Tensor, chunk: _Chunk) -> tuple[Tensor, Tensor]:
+    """Returns a chunk's levels ``[..., count, height, columns]``, and its rows' scales: NaN if the input was not finite."""
+    geometry = chunk.geometry
+    by_band = payloads[..., geometry.status_bytes :].unflatten(-1, (geometry.bands, geometry.band_bytes))[..., chunk.bands, :]
     dtype = dtype_of_temporaries(payloads)
     factors = bands.decode(by_band.flatten(0, -2), geometry.height, geometry.columns, geometry.bits, dtype)
     levels, rows = (each.unflatten(0, by_band.shape[:-1]) for each in factors)
-    headers = payloads[..., :HEADER_BYTES, None, None]
+    statuses = payloads[..., :STATUS_BYTES, None, None]
     widened = rows.new_empty(rows.shape, dtype=torch.float32)
-    # rows + 0 · rows / header converts to float32, and is NaN where the header is 0. That takes only one launch.
-    return levels, torch.addcdiv(rows, rows, headers, value=0, out=widened)
+    # rows + 0 · rows / status byte converts to float32, and is NaN where the status byte is 0. That takes only one launch.
+    return levels, torch.addcdiv(rows, rows, statuses, value=0, out=widened)

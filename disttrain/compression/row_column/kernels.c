@@ -28,13 +28,13 @@
 typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
 typedef int32_t Masks __attribute__((vector_size(32)));
 typedef union { uint32_t bits; float value; } Word;
-typedef struct { int64_t bits, bands, height, columns, header_bytes; } Geometry;
+typedef struct { int64_t bits, bands, height, columns, status_bytes; } Geometry;
 typedef float *const *Tensors; /* unless this is null, a vector is a table of rows in these tensors: see scattered.py */
 
 static inline int64_t row_bytes(const Geometry *of) { return of->bits * ((of->columns + 7) / 8); }
 static inline int64_t band_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
 static inline int64_t padded(const Geometry *of) { return (of->columns + PADDING - 1) / PADDING * PADDING; }
-static inline Geometry with_columns(const Geometry *of, int64_t n) { return (Geometry){of->bits, of->bands, of->height, n, of->header_bytes}; }
+static inline Geometry with_columns(const Geometry *of, int64_t n) { return (Geometry){of->bits, of->bands, of->height, n, of->status_bytes}; }
 static inline int64_t batch_rows(const Geometry *of) { return of->columns == SHORTEST_ROW || of->columns == 2 * SHORTEST_ROW ? MOST_IN_A_BATCH : 1; }
 static inline int64_t batch_at(int64_t row, const Geometry *of) { return of->height - row < batch_rows(of) ? of->height - row : batch_rows(of); }
 static inline float centre_of(int bits, int has_zeros) { return ((1 << bits) - 1 - has_zeros) * 0.5f; }
@@ -196,7 +196,7 @@ static void round_row(const Row *row, const Geometry *of, const Scratch *s) {
     float *levels = row->levels;
     uint8_t *integers = row->integers;
     EACH(j, padded(of)) {
-        const float place = x[j] * factor * inverses[j] + (centre + 0.5f), above = place > 0 ? place : 0;
+        const float position = x[j] * factor * inverses[j] + (centre + 0.5f), above = position > 0 ? position : 0;
         const int32_t integer = above < most ? above : most;
         integers[j] = integer;
         levels[j] = (integer - centre) * columns[j];
@@ -261,10 +261,10 @@ static void write_row(uint8_t *bytes, int64_t row, const Row *rounded, const Geo
 
 static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
     for (int64_t band = 0; band < of->bands; band++) {
-        uint8_t *bytes = v->payload + of->header_bytes + band * band_bytes(of);
+        uint8_t *bytes = v->payload + of->status_bytes + band * band_bytes(of);
         int64_t start = band * of->height * of->columns;
         if (!propose(v, band, d, of, rule, s)) {
-            memset(v->payload, 0, of->header_bytes + of->bands * band_bytes(of));
+            memset(v->payload, 0, of->status_bytes + of->bands * band_bytes(of));
             return;
         }
         scale_columns(bytes + 2 * of->height, of, s);
@@ -279,7 +279,7 @@ static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const 
             }
         }
     }
-    memset(v->payload, 1, of->header_bytes);
+    memset(v->payload, 1, of->status_bytes);
 }
 
 /* Codes `count` vectors of d entries. A state that the rule does not have is null. Returns 0 if memory is short. */
@@ -329,7 +329,7 @@ static void add_batch(float *const *sums, int64_t first, int64_t count, const Ba
 
 static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of, const Senders *senders, int64_t clears,
                      Tensors tensors, float *scratch) {
-    const int64_t n = padded(of), offset = of->header_bytes + band * band_bytes(of);
+    const int64_t n = padded(of), offset = of->status_bytes + band * band_bytes(of);
     float *short_row = scratch; /* stands in for a last row that the vector does not fill */
     float *all_columns = scratch + n;
     uint8_t *integers = (uint8_t *)(all_columns + senders->count * n);

@@ -143,9 +143,9 @@ def _shape_arguments(geometry: Geometry, like: Tensor) -> dict[str, Any]:
 
 
 def _new_payloads(leading: Sequence[int], geometry: Geometry, device: torch.device) -> Tensor:
-    """Returns payloads whose headers say "finite". The kernel cannot write that itself, because its programs have no order."""
+    """Returns payloads whose status bytes say "finite". The kernel cannot write them, because its programs have no order."""
     payloads = torch.empty(*leading, geometry.payload_bytes, dtype=torch.uint8, device=device)
-    payloads[..., : geometry.header_bytes].fill_(1)
+    payloads[..., : geometry.status_bytes].fill_(1)
     return payloads
 
 

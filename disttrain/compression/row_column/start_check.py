@@ -94,9 +94,9 @@ def _check_rows(g: Tensor, payloads: Tensor, received: Tensor, geometry: Geometr
     def scattered(x: Tensor) -> Tensor:
         return x.reshape(-1, width).to(g.dtype).masked_fill(is_padding[:, None], 1).flip(0).reshape(2, -1)
 
-    places = numbers.flip(0)
-    half = len(places) // 2
-    table = (((places // half) << ROW_BITS) + places % half).masked_fill(is_padding, NO_ROW)
+    indices = numbers.flip(0)
+    half = len(indices) // 2
+    table = (((indices // half) << ROW_BITS) + indices % half).masked_fill(is_padding, NO_ROW)
     memory = _unaligned(scattered(g))
     rows = ScatteredRows(memory.unbind(), table.int(), width)
     if not torch.equal(launches.encode_rows(rows, geometry), payloads):

@@ -15,7 +15,7 @@ import triton.language as tl
 from disttrain.compression.row_column import bands, geometry, scattered
 
 BLOCK_ROWS = tl.constexpr(min(geometry.TILE_HEIGHTS))
-HEADER_BYTES = tl.constexpr(geometry.TILES_HEADER_BYTES)
+STATUS_BYTES = tl.constexpr(geometry.TILES_STATUS_BYTES)
 ROW_BITS = tl.constexpr(scattered.ROW_BITS)
 ROW_MASK = tl.constexpr(2**scattered.ROW_BITS - 1)
 NO_ROW = tl.constexpr(scattered.NO_ROW)
@@ -56,11 +56,11 @@ def encode(
     BITS: tl.constexpr,
     DTYPE: tl.constexpr,
 ):
-    """Codes one tile in two passes. The headers must say "finite" before, and a tile that is not finite clears its vector's."""
+    """Compresses a tile in two passes. If it is not finite, it clears its vector's status bytes, which begin as "finite"."""
     vector = (tl.program_id(0) // num_tiles).to(tl.int64)
     tile = (tl.program_id(0) % num_tiles).to(tl.int64)
-    header = _pointer(payloads + vector * payloads_stride, tl.uint8)
-    band = header + _band_offset(tile, height, WIDTH, BITS)
+    status = _pointer(payloads + vector * payloads_stride, tl.uint8)
+    band = status + _band_offset(tile, height, WIDTH, BITS)
     columns = _columns(8, WIDTH)
     block = tl.arange(0, BLOCK_ROWS)[None, :, None]
     error = error + vector * error_stride
@@ -77,7 +77,7 @@ def encode(
         squares += normalized * normalized
         not_finite |= tl.where(norms < float("inf"), 0, 1)
     if tl.max(not_finite) != 0:
-        tl.store(header + tl.arange(0, HEADER_BYTES), 0)
+        tl.store(status + tl.arange(0, STATUS_BYTES), 0)
     column_bytes = _column_bytes(tl.sqrt(tl.sum(squares, 1, keep_dims=True)))
     tl.store(band + 2 * height + columns, column_bytes.to(tl.uint8))
     column_scales = _column_scales(column_bytes)
@@ -128,15 +128,15 @@ def decode(
     sums = tl.full((8, BLOCK_ROWS, WIDTH // 8), 0, tl.float32)
     if clears == 0:
         sums = _load(starts, columns, DTYPE)
-    header = _pointer(payloads + vector * payloads_stride, tl.uint8)
+    status = _pointer(payloads + vector * payloads_stride, tl.uint8)
     offset = _band_offset((first // height).to(tl.int64), height, WIDTH, BITS)
     for _ in range(num_senders):
-        band = header + offset
+        band = status + offset
         integers, row_scales = _read_rows(band, height, first % height + block, WIDTH, BITS)
-        row_scales = tl.where(tl.load(header) != 0, row_scales, BFLOAT16_NAN)
+        row_scales = tl.where(tl.load(status) != 0, row_scales, BFLOAT16_NAN)
         column_scales = _column_scales(tl.load(band + 2 * height + columns).to(tl.int32))
         sums += _entries(integers, row_scales, column_scales, BITS) * weight
-        header += sender_stride
+        status += sender_stride
     _store(starts, columns, sums, DTYPE)
 
 
@@ -190,8 +190,8 @@ def _rounded(x, column_scales, inverse_steps, BITS: tl.constexpr):
     if BITS == 1:
         factors = tl.where(has_zeros & (_row_sums(normalized * tl.abs(normalized)) < 0), -factors, factors)
     centres = _centres(has_zeros, BITS)
-    places = normalized * inverse_steps * factors + (centres + 0.5)
-    integers = tl.minimum(tl.where(places > 0, places, 0.0), (1 << BITS) - 1.0).to(tl.int32)
+    positions = normalized * inverse_steps * factors + (centres + 0.5)
+    integers = tl.minimum(tl.where(positions > 0, positions, 0.0), (1 << BITS) - 1.0).to(tl.int32)
     levels = (integers.to(tl.float32) - centres) * column_scales
     fitted = norms * _row_sums(normalized * levels) / tl.maximum(_row_sums(levels * levels), LEAST_NORM)
     rounded = ((fitted.to(tl.int32, bitcast=True) >> 16) + 1) & 0xFFFE
@@ -230,7 +230,7 @@ def _column_scales(column_bytes):
 
 @triton.jit
 def _band_offset(tile, height, WIDTH: tl.constexpr, BITS: tl.constexpr):
-    return tile * (height * (2 + BITS * WIDTH // 8) + WIDTH) + HEADER_BYTES
+    return tile * (height * (2 + BITS * WIDTH // 8) + WIDTH) + STATUS_BYTES
 
 
 @triton.jit

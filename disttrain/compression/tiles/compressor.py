@@ -17,7 +17,7 @@ class RowColumnInTiles(RowColumn):
         return _of_tiles(self.bits, shape[1], shape[2]) if len(shape) == 3 else self.with_columns(0)
 
     def parts(self, shape: Sequence[int], count: int) -> Parts:
-        return Parts.of_blocks(shape, count) if len(shape) == 3 else Parts.of(shape, count)
+        return Parts.along_first_axis(shape, count) if len(shape) == 3 else Parts.of(shape, count)
 
 
 class _OfTiles(RowColumn):

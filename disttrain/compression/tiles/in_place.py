@@ -53,4 +53,4 @@ class MeanInPlace(MessagePipeline):
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
         for stack, payloads in zip(message, results[0], strict=True):
             stack.write_mean(gradients, self._coders[stack.name], payloads)
-            self._finite[stack.name] = payloads[..., 0].view(torch.bool).all()  # the headers
+            self._finite[stack.name] = payloads[..., 0].view(torch.bool).all()  # the status bytes

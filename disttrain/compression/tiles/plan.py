@@ -15,7 +15,7 @@ from disttrain.compression.row_column.scattered import MOST_TENSORS, ROW_BITS
 from disttrain.compression.stacks import MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, MessagePlan, Segment, Stack
 from disttrain.compression.tiles.shapes import MatrixSize, tile_shape_for
 from disttrain.compression.tiles.stack import TileStack
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.parts import as_matrix
 
 FEW_MESSAGES = 6
@@ -43,12 +43,12 @@ class Tiling(MessagePlan):
 
     def __init__(self, layout: Layout, whole: Layout, num_parts: int, num_servers: int, bits: int) -> None:
         num_owners = num_parts * num_servers
-        columns = {unit.name: columns_of(unit.shape) for unit in whole.units}
-        matrices = [unit for unit in layout.units if unit.numel and columns[unit.name]]
-        small = [Segment(unit, 0, unit.numel) for unit in layout.units if not columns[unit.name]]
+        columns = {param.name: columns_of(param.shape) for param in whole.params}
+        matrices = [param for param in layout.params if param.numel and columns[param.name]]
+        small = [Segment(param, 0, param.numel) for param in layout.params if not columns[param.name]]
         size = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
         messages: list[list[Stack]] = []
-        for segments in divided(matrices, columns, message_sizes(sum(unit.numel for unit in matrices), size), size):
+        for segments in divided(matrices, columns, message_sizes(sum(param.numel for param in matrices), size), size):
             stack, ends = _in_tiles(segments, columns, num_owners, bits)
             small += ends
             if stack.segments:
@@ -85,7 +85,9 @@ def message_sizes(entries: int, most: int) -> list[int]:
     return [first] + [FIRST_DIVISOR * first] * num_later
 
 
-def divided(units: Sequence[Unit], columns: Mapping[str, int], wanted: Sequence[int], most: int) -> Iterator[list[Segment]]:
+def divided(
+    params: Sequence[ParameterSlice], columns: Mapping[str, int], wanted: Sequence[int], most: int
+) -> Iterator[list[Segment]]:
     """Yields the segments of messages with about the ``wanted`` sizes, none of which is above ``most``.
 
     It begins with the last parameter, as backward does, and cuts matrices between bands.
@@ -93,15 +95,15 @@ def divided(units: Sequence[Unit], columns: Mapping[str, int], wanted: Sequence[
     sizes = iter(wanted)
     message: list[Segment] = []
     room = next(sizes)
-    for unit in reversed(units):
-        band = _band_entries(columns[unit.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
+    for param in reversed(params):
+        band = _band_entries(columns[param.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
         start = 0
-        while start < unit.numel:
-            left = unit.numel - start
+        while start < param.numel:
+            left = param.numel - start
             fitting = min(room, MOST_IN_A_SEGMENT)
             taken = left if left <= fitting else fitting // band * band
             if taken:
-                message.append(Segment(unit, start, start + taken))
+                message.append(Segment(param, start, start + taken))
                 start += taken
                 room -= taken
             else:
@@ -114,7 +116,7 @@ def divided(units: Sequence[Unit], columns: Mapping[str, int], wanted: Sequence[
 
 
 def _band_entries(columns: int, most: int) -> int:
-    """Returns the distance of the places at which a matrix may be cut: if possible, after the rows of the highest tiles."""
+    """Returns the distance of the offsets at which a matrix may be cut: if possible, after the rows of the highest tiles."""
     sizes = (rows * columns for rows in (*reversed(TILE_HEIGHTS), 1))
     return next((size for size in sizes if size <= most), most)
 
@@ -123,7 +125,7 @@ def _in_tiles(
     segments: Sequence[Segment], columns: Mapping[str, int], num_owners: int, bits: int
 ) -> tuple[TileStack, list[Segment]]:
     """Returns the tiles of some segments, and the segments' ends that are shorter than a tile's row."""
-    matrices = [MatrixSize(segment.numel, columns[segment.unit.name]) for segment in segments]
+    matrices = [MatrixSize(segment.numel, columns[segment.param.name]) for segment in segments]
     tile = tile_shape_for(matrices, num_owners)
     tiled = []
     ends = []
@@ -133,4 +135,4 @@ def _in_tiles(
         if border > segment.start:
             tiled.append(segment._replace(stop=border))
     shape = (tile.count_for(matrices, num_owners), *tile)
-    return TileStack(tuple(tiled), shape, tuple(columns[segment.unit.name] for segment in tiled), bits), ends
+    return TileStack(tuple(tiled), shape, tuple(columns[segment.param.name] for segment in tiled), bits), ends

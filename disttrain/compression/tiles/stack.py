@@ -45,10 +45,10 @@ class TileStack(Stack):
         return Geometry.of_tiles(self.shape[0], *self.tile, self.bits)
 
     def parts(self, number: int) -> Parts:
-        return Parts.of_blocks(self.shape, number)
+        return Parts.along_first_axis(self.shape, number)
 
-    def sizes_in_a_part(self, parts: Parts, place: int) -> list[int]:
-        return sizes_in_a_range([len(chunks) * self.tile.width for _, chunks in self._runs()], place * parts.numel, parts.numel)
+    def sizes_in_a_part(self, parts: Parts, index: int) -> list[int]:
+        return sizes_in_a_range([len(chunks) * self.tile.width for _, chunks in self._runs()], index * parts.numel, parts.numel)
 
     # --- copies ------------------------------------------------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class TileStack(Stack):
     def _geometry_of_a_slice(self, count: int) -> Geometry:
         return self.geometry._replace(bands=self.geometry.bands // count)
 
-    # --- the rows' places --------------------------------------------------------------------------------------------
+    # --- the rows' addresses -----------------------------------------------------------------------------------------
 
     def _runs(self) -> list[tuple[int, Indices]]:
         """Returns the tiles' rows as runs of a segment's index and some of its chunks. Whole tiles come first."""
@@ -139,7 +139,7 @@ class TileStack(Stack):
 
 def _check_size(segment: Segment, view: Tensor) -> None:
     if view.shape[1:] != (segment.numel,):
-        raise ValueError(f"the gradient of {segment.unit.name} must have the shape [workers, {segment.unit.numel}]")
+        raise ValueError(f"the gradient of {segment.param.name} must have the shape [workers, {segment.param.numel}]")
 
 
 def _kernels_for(views: Sequence[Tensor], geometry: Geometry) -> ModuleType | None:

@@ -162,7 +162,7 @@ def _others_with(key: str, classes: Sequence[type[BaseModel]]) -> list[str]:
 
 
 def _locations_of(key: str, tree: Mapping[str, Any], model: type[BaseModel]) -> Iterator[str]:
-    """Yields the places where a key of this name exists: at the top level, or as ``section.key`` in a section of this config."""
+    """Yields the paths at which a key of this name exists: at the top level of this config, or as ``section.key``."""
     if key in model.model_fields:
         yield key
     for section in model.model_fields:

@@ -1,4 +1,4 @@
-"""Names the place of a value in nested settings, and where it was written."""
+"""Names the path of a value in nested settings, and where it was written."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""Validates settings as a config class. All mistakes are reported together, each with its place.
+"""Validates settings as a config class. All mistakes are reported together, each with its path.
 
 A *component* is a section whose ``name`` chooses a class, such as ``optimizer``. A *notice* is a message for the user.
 """

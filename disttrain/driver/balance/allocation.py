@@ -216,10 +216,10 @@ def trains_at(position: int, count: int, most: int, gap: int) -> bool:
     An exchange starts every ``gap`` steps. The worker's steps are spread evenly between two exchanges, from the first step on. So
     it computes while an exchange is in flight.
     """
-    num_gaps, place = divmod(position, gap)
+    num_gaps, offset = divmod(position, gap)
     steps_before_gap = divide_up(num_gaps * gap * count, most)
     steps_in_gap = divide_up((num_gaps + 1) * gap * count, most) - steps_before_gap
-    return (place * steps_in_gap) % gap < steps_in_gap  # true at that many evenly spaced places
+    return (offset * steps_in_gap) % gap < steps_in_gap  # true at that many evenly spaced offsets
 
 
 def divide_up(dividend: int, divisor: int) -> int:

@@ -17,19 +17,19 @@ def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-
     """
     parameters = bucket.parameters()
     if all(parameter.is_contiguous() and not parameter.is_complex() for parameter in parameters):
-        places = bucket.buffer().split([parameter.numel() for parameter in parameters])
-        return [place.view(parameter.shape) for place, parameter in zip(places, parameters, strict=True)]
+        flats = bucket.buffer().split([parameter.numel() for parameter in parameters])
+        return [flat.view(parameter.shape) for flat, parameter in zip(flats, parameters, strict=True)]
     views = []
-    for place, parameter in zip(places_in(bucket), parameters, strict=True):
+    for flat, parameter in zip(flat_gradients_in(bucket), parameters, strict=True):
         real = as_reals(parameter)
         if is_permuted(real):
-            views.append(place.as_strided(real.shape, real.stride()))
+            views.append(flat.as_strided(real.shape, real.stride()))
         else:
-            views.append(place.view(real.shape))
+            views.append(flat.view(real.shape))
     return views
 
 
-def places_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
+def flat_gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
     """Returns each parameter's part of the bucket's buffer, flat."""
     sizes = [as_reals(parameter).numel() for parameter in bucket.parameters()]
     reals = as_reals(bucket.buffer()).view(-1)  # in torch 2.9, the buffer of complex gradients is itself complex
@@ -39,7 +39,7 @@ def places_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-def
 class SavedBuckets:
     """Lets the first pass of a resumed run sum its gradients in the order of an undisturbed run.
 
-    An all-reduce of more than two workers adds an entry's terms in an order that depends on its place in the message. And DDP
+    An all-reduce of more than two workers adds an entry's terms in an order that depends on its offset in the message. And DDP
     has a single bucket in its first pass, and its lasting ones only from the second on.
 
     Attributes:

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.accelerators import refuse_other_accelerators
-from disttrain.driver.ddp.buckets import SavedBuckets, gradients_in, places_in
+from disttrain.driver.ddp.buckets import SavedBuckets, flat_gradients_in, gradients_in
 from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
@@ -96,9 +96,9 @@ class DDPRoute(GradientRoute):
         self._repeats.watch(self._watched, undo or ExitStack())
 
     def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:
-        """Looks up the place of each parameter in the strategy's layout."""
-        self._units = {id(parameters[unit.name]): unit for unit in self._strategy.layout.units}
-        self._numbers = {key: number for number, key in enumerate(self._units)}
+        """Looks up each parameter in the strategy's layout."""
+        self._params = {id(parameters[param.name]): param for param in self._strategy.layout.params}
+        self._numbers = {key: number for number, key in enumerate(self._params)}
 
     def follow(self, loop: TrainingLoop) -> None:
         """From now on, also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
@@ -246,7 +246,7 @@ class DDPRoute(GradientRoute):
         if earlier_passes > 0:
             self._saved_buckets.note(numbers, bucket.is_last())
             return world.start_mean_(buffer)
-        saved_buckets = self._saved_buckets.divide(numbers, places_in(bucket))
+        saved_buckets = self._saved_buckets.divide(numbers, flat_gradients_in(bucket))
         if saved_buckets is None:
             return world.start_mean_(buffer)
         for gradients in saved_buckets:  # this is the first pass of a resumed run
@@ -258,12 +258,12 @@ class DDPRoute(GradientRoute):
 
     def _hand_over(self, lane: Lane, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> torch.futures.Future[Tensor]:
         """Adds gradients to this pass's jobs. Returns a future that completes when all of the pass's gradients are means."""
-        units = [self._units.get(id(parameter)) for parameter in parameters]
-        if self._pass is None or self._pass.jobs.has_any(units):  # a gradient comes twice if an earlier pass has failed
+        params = [self._params.get(id(parameter)) for parameter in parameters]
+        if self._pass is None or self._pass.jobs.has_any(params):  # a gradient comes twice if an earlier pass has failed
             jobs = GradientJobs(self._strategy, lane)
             self._pass = _OpenPass(jobs, _new_future(gradients[0].device))
         jobs, done = self._pass
-        jobs.add(units, gradients)
+        jobs.add(params, gradients)
         return done
 
     def _end_the_pass(self) -> None:
@@ -285,8 +285,8 @@ class DDPRoute(GradientRoute):
         factor = self._own_factor()
         rows = [as_reals(gradient.resolve_conj()).reshape(-1) for gradient in gradients]
         flat = torch.cat(rows)
-        places = flat.split([len(row) for row in rows])
-        means = [place.view(shape_as_reals(p)) for place, (p, _) in zip(places, chosen, strict=True)]
+        views = flat.split([len(row) for row in rows])
+        means = [view.view(shape_as_reals(p)) for view, (p, _) in zip(views, chosen, strict=True)]
 
         if factor is not None:
             flat.div_(factor)
@@ -314,7 +314,7 @@ class DDPRoute(GradientRoute):
         chosen = []
         for parameter, gradient, fraction in zip(parameters, own, fractions_of_workers, strict=True):
             # A strategy's step is complete only when it has seen all of its parameters, used or not.
-            is_expected = lane is not None and id(parameter) in self._units
+            is_expected = lane is not None and id(parameter) in self._params
             if fraction > 0 or is_expected:
                 chosen.append((parameter, gradient))
         return chosen

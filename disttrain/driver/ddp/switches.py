@@ -175,7 +175,7 @@ def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, 
 
 
 def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
-    """Raises a ValueError if the script has given its DDP a communication hook, and the strategy needs that place."""
+    """Raises a ValueError if the script has given its DDP a communication hook, and the strategy needs to register its own."""
     name = own_hook_of(ddp)
     if not name:
         return

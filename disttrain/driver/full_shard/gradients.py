@@ -1,4 +1,4 @@
-"""Replaces FSDP2's reduce-scatter of one block. FSDP still divides before and after it, and converts and adds the result."""
+"""Replaces the reduce-scatter of one FSDP group. FSDP still divides before and after it, and converts and adds the result."""
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -11,7 +11,7 @@ from torch import Tensor
 
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import OwnExchange
 from disttrain.strategies.full_shard.exchange import FullShard
@@ -19,17 +19,17 @@ from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
 
 
 class ReduceScatter:
-    """Takes the place of FSDP's object for a ``block``'s reduce-scatter, until ``undo`` is closed.
+    """Replaces FSDP's object for the reduce-scatter of ``fsdp_group``, until ``undo`` is closed.
 
     Args:
-        names: the name of each of the block's parameters.
-        holds: is called with the block in each reduction, and returns whether its sums wait for a later pass.
+        names: the name of each of the FSDP group's parameters.
+        holds: is called with the FSDP group in each reduction, and returns whether its sums wait for a later pass.
         own: counts the bytes that FSDP's own reduce-scatter would send.
     """
 
     def __init__(
         self,
-        block: Any,
+        fsdp_group: Any,
         names: Sequence[str],
         exchange: FullShard,
         holds: Callable[[Any], bool],
@@ -37,39 +37,39 @@ class ReduceScatter:
         undo: ExitStack,
     ) -> None:
         self._exchange = exchange
-        self._block = block
-        self._parameters = dict(zip(names, block.fsdp_params, strict=True))
+        self._fsdp_group = fsdp_group
+        self._parameters = dict(zip(names, fsdp_group.fsdp_params, strict=True))
         self._holds = holds
         self._own = own
         self._present: list[str] = []  # the parameters in FSDP's next buffer
         self._held: set[str] = set()  # those whose sums wait
-        undo.enter_context(replaced(block, "_reduce_scatter_comm", self))
-        undo.enter_context(wrapped(block, "post_backward", self._post_backward))
+        undo.enter_context(replaced(fsdp_group, "_reduce_scatter_comm", self))
+        undo.enter_context(wrapped(fsdp_group, "post_backward", self._post_backward))
 
     @property
     def lacks_sums(self) -> bool:
         """Whether the parameters have gradients that lack the other hosts' sums."""
-        is_kept_by_fsdp = self._block._partial_reduce_output is not None  # as on a hybrid mesh with one row
+        is_kept_by_fsdp = self._fsdp_group._partial_reduce_output is not None  # as on a hybrid mesh with one row
         return any(is_kept_by_fsdp or self._parameters[name].sharded_param.grad is not None for name in self._held)
 
     def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
-        """FSDP calls it for every block in every pass, also for a block that the pass has not used."""
-        block = self._block
+        """FSDP calls it for every group in every pass, also for one that the pass has not used."""
+        fsdp_group = self._fsdp_group
         with ending_with_the_message():
-            fsdp.refuse_own_collectives(block)
+            fsdp.refuse_own_collectives(fsdp_group)
         if self._held and not self.lacks_sums:  # the loop has dropped the gradients
             self._exchange.drop_held(self._held)
             self._held = set()
-        if self._held and block.reduce_grads and not self._holds(block):
+        if self._held and fsdp_group.reduce_grads and not self._holds(fsdp_group):
             self._give_zeros_to_the_held()
-        self._present = [name for name, each in self._parameters.items() if fsdp.has_a_gradient(block, each)]
+        self._present = [name for name, each in self._parameters.items() if fsdp.has_a_gradient(fsdp_group, each)]
         original(*arguments)
 
     def _give_zeros_to_the_held(self) -> None:
         """Makes FSDP reduce the parameters that only earlier passes have used, because their sums must still arrive."""
         for name in self._held:
             parameter = self._parameters[name]
-            if not fsdp.has_a_gradient(self._block, parameter):
+            if not fsdp.has_a_gradient(self._fsdp_group, parameter):
                 parameter.unsharded_param.grad = torch.zeros_like(parameter.unsharded_param)
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -80,13 +80,13 @@ class ReduceScatter:
         factor = fsdp.factor_of(op, group.size())
         with ending_with_the_message():
             self._prove(input_tensor, group, op, factor)
-        holds = self._holds(self._block)
+        holds = self._holds(self._fsdp_group)
         self._count(input_tensor, group, holds)
         present = set(self._present)
         names = [name for name, each in self._parameters.items() if each.sharded_param.requires_grad or name in present]
         row = fsdp.row_of([self._parameters[name] for name in names], names, [input_tensor.dtype] * len(names), group.size())
-        block = exchange.gradient_block([row] * exchange.hosts.num_hosts, input_tensor)
-        exchange.reduce_scatter_(block, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, holds)
+        bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
+        exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, holds)
         self._held = self._held | present if holds else set()
 
     def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
@@ -109,9 +109,9 @@ class ReduceScatter:
             self._own.cast_bytes += 2 * transpose_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
 
 
-def _by_fsdp(group: Any, op: Any, output: Tensor, piece: Tensor) -> None:
+def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:
     from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
 
     DefaultReduceScatter()(
-        output_tensor=output, input_tensor=piece, group=group, op=op
+        output_tensor=output, input_tensor=sample, group=group, op=op
     )  # torch's others need memory of their own

@@ -21,7 +21,7 @@ def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: in
     All processes must call it. The route ends with the ``weights``.
     """
     traffic = weights.world.traffic
-    if isinstance(config, InGroupsConfig) and weights.site.size > 1:
+    if isinstance(config, InGroupsConfig) and weights.shard_group.size > 1:
         route = route_for_a_full_shard(weights.module, config, traffic, seed)
         if route is not None:
             weights.undo.callback(route.close)

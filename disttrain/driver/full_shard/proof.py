@@ -11,13 +11,13 @@ from torch import Tensor
 from disttrain.compression import Cast, NoFeedback
 from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.core.errors import UserError
-from disttrain.driver.routes.proofs import REAL_ENTRIES, difference_of, marked_piece, sample_of
+from disttrain.driver.routes.proofs import REAL_ENTRIES, difference_of, marked_sample, sample_of
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.messages import Shard
 
 Collective = Callable[[Tensor, Tensor], object]
-"""A library's own collective, with the program's settings. It takes a flat output and a flat input, and blocks."""
+"""A library's own collective, with the program's settings. It takes a flat output and a flat input, and FSDP groups."""
 DIFFERS = (
     "disttrain's {collective} does not give what that of {library} gives: {what}. No weight has been changed. Remove what the "
     "program changes in that collective, or take the strategy ddp, and please report this with your version of {library}"
@@ -26,16 +26,16 @@ UNCOMPRESSED = CompressedMeanConfig(compressor=Cast(dtype="fp64"), feedback=NoFe
 
 
 def prove_reduce_scatter(exchange: FullShard, gradient: Tensor, factor: float, theirs: Collective, library: str) -> None:
-    """Sends a piece of a real ``gradient`` through both. Ours multiplies the sum by ``factor``, and compresses nothing."""
+    """Sends a sample of a real ``gradient`` through both. Ours multiplies the sum by ``factor``, and compresses nothing."""
     world = exchange.world
-    piece = marked_piece(sample_of(gradient, world.size), world.size, world.rank, world.size)
-    row = (Shard("the proof", (piece.numel(),), piece.shape[1], piece.dtype),)
-    block = GradientBlock(exchange.hosts, [row] * exchange.hosts.num_hosts, UNCOMPRESSED, exchange.plan, piece, seed=0)
-    ours = torch.empty_like(piece[0])
-    exchange.reduce_scatter_(block, ours, piece.clone(), factor, [row[0].name])
+    sample = marked_sample(sample_of(gradient, world.size), world.size, world.rank, world.size)
+    row = (Shard("the proof", (sample.numel(),), sample.shape[1], sample.dtype),)
+    bucket = GradientBucket(exchange.hosts, [row] * exchange.hosts.num_hosts, UNCOMPRESSED, exchange.plan, sample, seed=0)
+    ours = torch.empty_like(sample[0])
+    exchange.reduce_scatter_(bucket, ours, sample.clone(), factor, [row[0].name])
     expected = torch.empty_like(ours)
-    theirs(expected, piece.flatten())
-    what = difference_of(ours, expected, torch.finfo(piece.dtype).eps, exchange.hosts.per_host)
+    theirs(expected, sample.flatten())
+    what = difference_of(ours, expected, torch.finfo(sample.dtype).eps, exchange.hosts.per_host)
     refuse_a_difference(exchange, "reduce-scatter", library, what)
 
 
@@ -45,9 +45,9 @@ def prove_all_gather(exchange: FullShard, weights: Tensor, theirs: Collective, l
     digits = torch.tensor(divmod(world.rank, 128), device="cpu")  # every dtype has these integers
     own = torch.cat([weights[:REAL_ENTRIES], digits.to(weights)])
     row = (Shard("the proof", (world.size * len(own),), len(own), own.dtype),)
-    block = exchange.weight_block([row] * exchange.hosts.num_hosts, lambda: [own])
+    weight_copy = exchange.weight_copy([row] * exchange.hosts.num_hosts, lambda: [own])
     ours = own.new_empty(world.size, len(own))
-    exchange.all_gather_(block, ours, own)
+    exchange.all_gather_(weight_copy, ours, own)
     expected = torch.empty_like(ours)
     theirs(expected.view(-1), own)
     differing = (ours.view(torch.uint8) != expected.view(torch.uint8)).any(1).tolist()

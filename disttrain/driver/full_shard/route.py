@@ -1,7 +1,7 @@
 """The route of a model that FSDP2 shards over several hosts. Every entry point builds it by :func:`route_for_a_full_shard`.
 
-The program keeps its mesh. The route reads each block's own process group, so tensor and expert parallelism need nothing of it.
-Other sharded models on the same processes, such as a frozen reference, get a copy of their weights too, which travels once.
+The program keeps its mesh. The route reads each FSDP group's own process group, so tensor and expert parallelism need nothing of
+it. Other sharded models on the same processes, such as a frozen reference, get a copy of their weights too, which travels once.
 
 In a step that accumulates gradients, the sums for other hosts wait for the last pass, if that is known: to the driver, or because
 the loop has called FSDP's ``set_requires_all_reduce`` or ``set_is_last_backward``.
@@ -23,7 +23,7 @@ from disttrain.core.errors import UserError, ending_with_the_message, users_mist
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.accelerators import refuse_other_accelerators
-from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.gradients import ReduceScatter
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.full_shard.weights import GatheredWeights, served_weights
@@ -58,23 +58,23 @@ OPTIMIZER_SENDS = (
 
 
 def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: Traffic, seed: int = 0) -> "FullShardRoute | None":
-    """Returns the route for a module without replicas, which counts into ``traffic``; None if no block is on several hosts.
+    """Returns the route for a module without replicas, which counts into ``traffic``; None if no FSDP group is on several hosts.
 
     All processes that share the module must call it.
     """
     by_ranks: dict[tuple[int, ...], FullShard | None] = {}
-    for block in parameter_groups(module):
-        ranks = _ranks_of(block)
+    for fsdp_group in parameter_groups(module):
+        ranks = _ranks_of(fsdp_group)
         if len(ranks) > 1 and ranks not in by_ranks:
-            by_ranks[ranks] = _connect(block, config, traffic, seed)
+            by_ranks[ranks] = _connect(fsdp_group, config, traffic, seed)
     exchanges = {ranks: exchange for ranks, exchange in by_ranks.items() if exchange is not None}
     return FullShardRoute(module, exchanges, traffic) if exchanges else None
 
 
-def _connect(block: Any, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
-    group = fsdp.shard_group_of(block)
+def _connect(fsdp_group: Any, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
+    group = fsdp.process_group_of(fsdp_group)
     prepare_gloo(group)
-    world = TorchWorld(group, traffic=traffic, device=exchange_device(block.device))
+    world = TorchWorld(group, traffic=traffic, device=exchange_device(fsdp_group.device))
     spans_hosts = traffic.spans_hosts
     handshake_for_attach(world, None, config, steps=None, seed=seed)
     traffic.spans_hosts |= spans_hosts  # another of the module's groups may
@@ -82,12 +82,12 @@ def _connect(block: Any, config: InGroupsConfig, traffic: Traffic, seed: int) ->
         config.check_world(world.size)
     if processes_per_host(world, config) == world.size:
         return None
-    refuse_other_accelerators(block.device)
+    refuse_other_accelerators(fsdp_group.device)
     return FullShard(world, config, seed)
 
 
-def _ranks_of(block: Any) -> tuple[int, ...]:
-    group = fsdp.shard_group_of(block)
+def _ranks_of(fsdp_group: Any) -> tuple[int, ...]:
+    group = fsdp.process_group_of(fsdp_group)
     return () if group is None else tuple(dist.get_process_group_ranks(group))
 
 
@@ -109,26 +109,26 @@ class FullShardRoute(GradientRoute):
         self._undo = ExitStack()
         self.traffic = traffic
         self.own = OwnExchange("FSDP2", is_estimate=True)
-        self._blocks = self._exchanges_of(module)
+        self._fsdp_groups = self._exchanges_of(module)
         self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
         self._others = WeakSet[GatheredWeights]()
         self._has_a_new_pass = False  # whether a forward pass has begun since the last reduction
         self._passes = 0  # those that have added to the present gradients
-        for block in self._blocks:
-            fsdp.refuse_own_collectives(block)
-        self._weights = GatheredWeights(module, self._blocks, self.own, is_trained=True)
-        self._scatters = [self._scatter_for(number, block) for number, block in enumerate(self._blocks)]
+        for fsdp_group in self._fsdp_groups:
+            fsdp.refuse_own_collectives(fsdp_group)
+        self._weights = GatheredWeights(module, self._fsdp_groups, self.own, is_trained=True)
+        self._scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
         for part in fsdp.outermost(sharded_parts(module)):
             self._undo.enter_context(part.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
 
-    def _scatter_for(self, number: int, block: Any) -> ReduceScatter:
-        names = [f"parameter {index} of block {number}" for index in range(len(block.fsdp_params))]
-        return ReduceScatter(block, names, self._blocks[block], self._holds, self.own, self._undo)
+    def _scatter_for(self, number: int, fsdp_group: Any) -> ReduceScatter:
+        names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.fsdp_params))]
+        return ReduceScatter(fsdp_group, names, self._fsdp_groups[fsdp_group], self._holds, self.own, self._undo)
 
     def _exchanges_of(self, module: nn.Module) -> dict[Any, FullShard]:
-        ranks = {block: _ranks_of(block) for block in parameter_groups(module)}
-        return {block: self._exchanges[ranks[block]] for block in ranks if ranks[block] in self._exchanges}
+        ranks = {fsdp_group: _ranks_of(fsdp_group) for fsdp_group in parameter_groups(module)}
+        return {fsdp_group: self._exchanges[ranks[fsdp_group]] for fsdp_group in ranks if ranks[fsdp_group] in self._exchanges}
 
     @property
     def description(self) -> str:
@@ -158,7 +158,10 @@ class FullShardRoute(GradientRoute):
         self._seen.update(new)
         for module in fsdp.outermost(new) if self._first.keeps_a_copy else ():
             exchanges = self._exchanges_of(module)
-            is_free = all(fsdp.is_replaceable(block._all_gather_comm) for block in exchanges) and served_weights(module) is None
+            is_free = (
+                all(fsdp.is_replaceable(fsdp_group._all_gather_comm) for fsdp_group in exchanges)
+                and served_weights(module) is None
+            )
             if exchanges and is_free:
                 self._others.add(GatheredWeights(module, exchanges, self.own, is_trained=False))
 
@@ -173,19 +176,19 @@ class FullShardRoute(GradientRoute):
             self._has_a_new_pass = True
             self.serve_other_models()
 
-    def _holds(self, block: Any) -> bool:
+    def _holds(self, fsdp_group: Any) -> bool:
         """Runs before each reduction, and returns whether its sums wait for a later pass."""
         if self._has_a_new_pass:
             self._has_a_new_pass = False
-            accumulates = any(each.sharded_param.grad is not None for each in block.fsdp_params)
+            accumulates = any(each.sharded_param.grad is not None for each in fsdp_group.fsdp_params)
             self._passes = self._passes + 1 if accumulates else 1
         loop = self._loop
-        is_last = fsdp.is_a_last_pass(block) and (loop is None or (loop.completes and not loop.accumulates()))
+        is_last = fsdp.is_a_last_pass(fsdp_group) and (loop is None or (loop.completes and not loop.accumulates()))
         return not is_last and self._may_hold()
 
     def _may_hold(self) -> bool:
         if self._can_hold is None:
-            parameters = [each for block in self._blocks for each in block.fsdp_params]
+            parameters = [each for fsdp_group in self._fsdp_groups for each in fsdp_group.fsdp_params]
             entries = sum(each.padded_sharded_param_size.numel() for each in parameters if each.sharded_param.requires_grad)
             fits = [exchange.can_hold(entries, self._weights.copy_bytes) for exchange in self._exchanges.values()]
             self._can_hold = all(fits)
@@ -195,13 +198,13 @@ class FullShardRoute(GradientRoute):
 
     def _is_stepped_by(self, optimizer: Optimizer) -> bool:
         stepped = stepped_ids(optimizer)
-        return any(id(each.sharded_param) in stepped for block in self._blocks for each in block.fsdp_params)
+        return any(id(each.sharded_param) in stepped for fsdp_group in self._fsdp_groups for each in fsdp_group.fsdp_params)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
             self._first.tell_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
-            for block in self._blocks:
-                COUNTED[fsdp.shard_group_of(block)] = Traffic()
+            for fsdp_group in self._fsdp_groups:
+                COUNTED[fsdp.process_group_of(fsdp_group)] = Traffic()
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if not self._is_stepped_by(optimizer):
@@ -215,8 +218,8 @@ class FullShardRoute(GradientRoute):
                 raise UserError(NO_LAST_PASS)
 
     def _count_the_optimizers_bytes(self) -> None:
-        for block, exchange in self._blocks.items():
-            sent = COUNTED.pop(fsdp.shard_group_of(block), None)
+        for fsdp_group, exchange in self._fsdp_groups.items():
+            sent = COUNTED.pop(fsdp.process_group_of(fsdp_group), None)
             if sent is not None:
                 host_bytes = exchange.world.hosts.to_all(sent.wire_bytes)
                 self.traffic.add(sent.payload_bytes, sent.wire_bytes, host_bytes)

@@ -19,7 +19,7 @@ from disttrain.core.dtensors import sharded_parts
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
-from disttrain.driver.full_shard import blocks as fsdp
+from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.gain import OwnExchange
@@ -27,7 +27,7 @@ from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.sharded.counting import parameter_groups
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.messages import Row
-from disttrain.strategies.full_shard.weights import WeightBlock
+from disttrain.strategies.full_shard.weights import WeightCopy
 from disttrain.worlds.traffic import transpose_wire_bytes
 
 COMPARED_ENTRIES = 4
@@ -37,10 +37,10 @@ _SERVED = WeakKeyDictionary[nn.Module, "ref[GatheredWeights]"]()
 
 
 class GatheredWeights:
-    """Serves the all-gathers of a ``module``'s blocks until :meth:`close`. The module keeps this object alive.
+    """Serves the all-gathers of a ``module``'s FSDP groups until :meth:`close`. The module keeps this object alive.
 
     Args:
-        exchanges: for each of FSDP's blocks, the exchange among the processes that share it.
+        exchanges: for each of FSDP's groups, the exchange among the processes that share it.
         own: counts the bytes that FSDP's own all-gathers would send.
         is_trained: if not, every change is sent exactly.
     """
@@ -53,18 +53,18 @@ class GatheredWeights:
         self.own = own
         self.is_trained = is_trained
         self._undo = ExitStack()
-        self._gathers = {block: _AllGather(self, block, exchange) for block, exchange in exchanges.items()}
+        self._gathers = {fsdp_group: _AllGather(self, fsdp_group, exchange) for fsdp_group, exchange in exchanges.items()}
         self._outermost: nn.Module | None = None  # the module whose forward pass runs now
-        self._unchecked: list[_AllGather] = []  # its blocks, until the first of them is gathered
+        self._unchecked: list[_AllGather] = []  # its FSDP groups, until the first of them is gathered
         self._module = module
-        for block, gather in self._gathers.items():
-            self._undo.enter_context(replaced(block, "_all_gather_comm", gather))
+        for fsdp_group, gather in self._gathers.items():
+            self._undo.enter_context(replaced(fsdp_group, "_all_gather_comm", gather))
         for part in sharded_parts(module):
             self._watch(part)
         watch_steps(self._before_step, self._after_step, self._undo)
 
     def _watch(self, part: nn.Module) -> None:
-        gathers = [self._gathers[block] for block in parameter_groups(part) if block in self._gathers]
+        gathers = [self._gathers[fsdp_group] for fsdp_group in parameter_groups(part) if fsdp_group in self._gathers]
         before = UncopiedHook(uncompiled(partial(self._before_forward, gathers)))
         self._undo.enter_context(part.register_forward_pre_hook(before, prepend=True))  # before FSDP's
         self._undo.enter_context(part.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)), always_call=True))
@@ -80,7 +80,7 @@ class GatheredWeights:
 
     @property
     def copy_bytes(self) -> int:
-        """The memory that the copy takes in this process, once every block has been gathered."""
+        """The memory that the copy takes in this process, once every FSDP group has been gathered."""
         return sum(gather.copy_bytes for gather in self._gathers.values())
 
     def note_a_save(self) -> None:
@@ -118,49 +118,49 @@ class GatheredWeights:
         for weights, indices in self._stepped_by(optimizer):
             weights.after_step(indices)
 
-    def _stepped_by(self, optimizer: Optimizer) -> Iterable[tuple[WeightBlock, list[int]]]:
+    def _stepped_by(self, optimizer: Optimizer) -> Iterable[tuple[WeightCopy, list[int]]]:
         stepped = stepped_ids(optimizer)
-        for block, gather in self._gathers.items():
-            indices = [index for index, each in enumerate(block.fsdp_params) if id(each.sharded_param) in stepped]
+        for fsdp_group, gather in self._gathers.items():
+            indices = [index for index, each in enumerate(fsdp_group.fsdp_params) if id(each.sharded_param) in stepped]
             if indices and gather.weights is not None:
                 yield gather.weights, indices
 
 
 class _AllGather:
-    """Takes the place of FSDP's object for one block's all-gather. FSDP calls :meth:`allocate`, and then the object itself."""
+    """Replaces FSDP's object for one group's all-gather. FSDP calls :meth:`allocate`, and then the object itself."""
 
-    weights: WeightBlock | None = None
+    weights: WeightCopy | None = None
 
-    def __init__(self, served: GatheredWeights, block: Any, exchange: FullShard) -> None:
+    def __init__(self, served: GatheredWeights, fsdp_group: Any, exchange: FullShard) -> None:
         self.exchange = exchange
         self._served = served
-        self._block = block
-        self._fsdps = block._all_gather_comm
+        self._fsdp_group = fsdp_group
+        self._fsdps = fsdp_group._all_gather_comm
 
     def _row(self) -> Row:
-        parameters = self._block.fsdp_params
-        dtypes = [fsdp.gathered_dtype(self._block, each) for each in parameters]
+        parameters = self._fsdp_group.fsdp_params
+        dtypes = [fsdp.gathered_dtype(self._fsdp_group, each) for each in parameters]
         return fsdp.row_of(parameters, [str(index) for index in range(len(parameters))], dtypes, self.exchange.world.size)
 
     def _shards(self) -> list[Tensor]:
-        return [each._sharded_param_data for each in self._block.fsdp_params]
+        return [each._sharded_param_data for each in self._fsdp_group.fsdp_params]
 
     @property
     def copy_bytes(self) -> int:
-        has_a_copy = self.exchange.keeps_a_copy and fsdp.gathers_plain_tensors(self._block)
+        has_a_copy = self.exchange.keeps_a_copy and fsdp.gathers_plain_tensors(self._fsdp_group)
         return self.exchange.hosts.num_hosts * sum(shard.nbytes for shard in self._row()) if has_a_copy else 0
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        if group is not fsdp.shard_group_of(self._block):  # reshard_after_forward has left the weights in a smaller group
+        if group is not fsdp.process_group_of(self._fsdp_group):  # reshard_after_forward has left the weights in a smaller group
             return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
         sent_by_fsdp = transpose_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
         self._served.own.num_bytes += sent_by_fsdp
         self._served.check_before(self)
-        if not fsdp.gathers_plain_tensors(self._block):
+        if not fsdp.gathers_plain_tensors(self._fsdp_group):
             exchange.tell_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
             exchange.world.traffic.add(input_tensor.nbytes, sent_by_fsdp)
             return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
@@ -170,12 +170,12 @@ class _AllGather:
         exchange.all_gather_(self.weights, output_tensor.view(group.size(), -1), input_tensor)
         return None
 
-    def _new_weights(self, own: Tensor, group: Any) -> WeightBlock:
+    def _new_weights(self, own: Tensor, group: Any) -> WeightCopy:
         exchange = self.exchange
         if not self._served.is_trained:
             exchange.tell_once(OTHER_MODEL.format(size=readable_bytes(self._served.copy_bytes)))
         rows = [self._row()] * exchange.hosts.num_hosts
-        weights = exchange.weight_block(rows, self._shards, is_exact=not self._served.is_trained)
+        weights = exchange.weight_copy(rows, self._shards, is_exact=not self._served.is_trained)
         what = "" if self._has_the_layout(weights, own) else "it lays out the shards in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
         if ("all-gather", own.dtype) not in exchange.proven:
@@ -188,7 +188,7 @@ class _AllGather:
 
         DefaultAllGather()(output_tensor=output, input_tensor=own, group=group)  # torch's others need memory of their own
 
-    def _has_the_layout(self, weights: WeightBlock, own: Tensor) -> bool:
+    def _has_the_layout(self, weights: WeightCopy, own: Tensor) -> bool:
         """Returns whether FSDP's input begins each shard where we expect it, with the tensor that we watch."""
         if weights.nbytes != own.nbytes:
             return False

@@ -30,11 +30,11 @@ def is_rarely_due(count: int) -> bool:
     return is_power_of_two or count % RARELY == 0
 
 
-def places_of_buffers(module: nn.Module, ignored: Collection[str] = ()) -> dict[str, tuple[nn.Module, str]]:
+def locations_of_buffers(module: nn.Module, ignored: Collection[str] = ()) -> dict[str, tuple[nn.Module, str]]:
     """Returns the layer and the attribute of each buffer that training may read. A layer may assign a new tensor at any time."""
     layers = [(prefix, layer) for prefix, layer in module.named_modules() if not hasattr(layer, "track_running_stats")]
-    places = {f"{prefix}.{key}".lstrip("."): (layer, key) for prefix, layer in layers for key in layer._buffers}
-    return {name: place for name, place in places.items() if name not in ignored}
+    locations = {f"{prefix}.{key}".lstrip("."): (layer, key) for prefix, layer in layers for key in layer._buffers}
+    return {name: place for name, place in locations.items() if name not in ignored}
 
 
 class _Statistics:
@@ -72,14 +72,14 @@ class BufferWatch:
     @classmethod
     def of(cls, module: nn.Module, ignored: Collection[str] = ()) -> "BufferWatch":
         """Returns a watch on a module's buffers, except those named in ``ignored``. Each check looks the tensors up anew."""
-        places = places_of_buffers(module, ignored)
+        locations = locations_of_buffers(module, ignored)
         norms = [
             _Statistics(name, layer) for name, layer in module.named_modules() if getattr(layer, "track_running_stats", False)
         ]
 
         def buffers() -> dict[str, Tensor | None]:
             statistics = {name: buffer for norm in norms for name, buffer in norm.buffers_in_use().items() if name not in ignored}
-            return {name: layer._buffers.get(key) for name, (layer, key) in places.items()} | statistics
+            return {name: layer._buffers.get(key) for name, (layer, key) in locations.items()} | statistics
 
         return cls(buffers)
 
@@ -131,8 +131,8 @@ class BufferBroadcast:
         self._ddp = ddp
         self._world = world
         self._watch = watch
-        places = places_of_buffers(ddp.module, ddp.parameters_to_ignore).values()
-        self._has_persistent_buffers = any(key not in layer._non_persistent_buffers_set for layer, key in places)
+        locations = locations_of_buffers(ddp.module, ddp.parameters_to_ignore).values()
+        self._has_persistent_buffers = any(key not in layer._non_persistent_buffers_set for layer, key in locations)
         self._kinds: dict[str, str] = {}  # of the changed buffers, as they were last sent to the others
         self._names_to_send: list[str] = []
         self._num_calls = 0

@@ -18,14 +18,14 @@ from torch import Tensor
 
 from disttrain.compression.base import pack, unpack
 from disttrain.core.norms import scale_of
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.bounded_mean import guarded_mean
 from disttrain.worlds.messages import NO_FRAGMENT, Header, Update, length_of
 from disttrain.worlds.world import Lane, World
 
-BLOCK = 1024
+SUMMED_BLOCK_ENTRIES = 1024
 """The entries that share one checksum. Blocks need one kernel for the whole model, where parameters would need one each."""
 ROUNDS = 2
 LEAST_STEPS = 16
@@ -74,24 +74,24 @@ class Constraints:
         if lane is None:
             return strategy.finish()
         self.before_step()
-        units = strategy.layout.units
+        params = strategy.layout.params
         written_lately = (self._steps_left > 0).cpu()
-        written_here = torch.stack([written_lately[_blocks_of(unit)].any() for unit in units])
-        written = written_by_anybody(lane, units, written_here)
+        written_here = torch.stack([written_lately[_blocks_of(param)].any() for param in params])
+        written = written_by_anybody(lane, params, written_here)
         if not written:
             return strategy.finish()
-        held = torch.cat([unit.flat(strategy.x) for unit in written], dim=1)  # before finish(), which may change the vector
+        held = torch.cat([param.flat(strategy.x) for param in written], dim=1)  # before finish(), which may change the vector
         result = strategy.finish().clone()
-        common = torch.cat([unit.flat(result) for unit in written], dim=1)
-        for unit, mean in means_of(written, lane, held, common):
-            unit.flat(result).copy_(mean)
+        common = torch.cat([param.flat(result) for param in written], dim=1)
+        for param, mean in means_of(written, lane, held, common):
+            param.flat(result).copy_(mean)
         return result
 
 
-def _blocks_of(unit: Unit) -> slice:
+def _blocks_of(param: ParameterSlice) -> slice:
     """Returns the blocks that have entries of a parameter."""
-    last_entry = unit.offset + unit.numel - 1
-    return slice(unit.offset // BLOCK, last_entry // BLOCK + 1)
+    last_entry = param.offset + param.numel - 1
+    return slice(param.offset // SUMMED_BLOCK_ENTRIES, last_entry // SUMMED_BLOCK_ENTRIES + 1)
 
 
 def write_lifetime_steps(strategy: Strategy) -> int:
@@ -99,20 +99,22 @@ def write_lifetime_steps(strategy: Strategy) -> int:
     return max(LEAST_STEPS, ROUNDS * strategy.period)
 
 
-def written_by_anybody(lane: Lane, units: Sequence[Unit], own: Tensor) -> list[Unit]:
+def written_by_anybody(lane: Lane, params: Sequence[ParameterSlice], own: Tensor) -> list[ParameterSlice]:
     """Returns the parameters that any worker has written to. ``own`` has this worker's bit for each."""
     packed_bits = lane.gather(pack(own[None], 1))[0]  # [workers, bytes], with 1 bit for each parameter
-    flags = unpack(packed_bits, len(units), 1).any(0).tolist()
-    return [unit for unit, is_written in zip(units, flags, strict=True) if is_written]
+    flags = unpack(packed_bits, len(params), 1).any(0).tolist()
+    return [param for param, is_written in zip(params, flags, strict=True) if is_written]
 
 
-def means_of(written: Sequence[Unit], lane: Lane, held: Tensor, common: Tensor) -> Iterator[tuple[Unit, Tensor]]:
+def means_of(
+    written: Sequence[ParameterSlice], lane: Lane, held: Tensor, common: Tensor
+) -> Iterator[tuple[ParameterSlice, Tensor]]:
     """Returns each parameter of ``written`` with the workers' mean ``[1, numel]``. All workers must call it.
 
     ``held`` has this worker's values of these parameters, concatenated. ``common`` has their values in the strategy's result.
     """
     mean = lane.start(_mean_without_diverged, lane, held, common).take()
-    return zip(written, mean.split([unit.numel for unit in written], dim=1), strict=True)
+    return zip(written, mean.split([param.numel for param in written], dim=1), strict=True)
 
 
 def _mean_without_diverged(lane: World, held: Tensor, common: Tensor) -> Tensor:
@@ -125,10 +127,10 @@ def _mean_without_diverged(lane: World, held: Tensor, common: Tensor) -> Tensor:
 
 
 def block_sums(x: Tensor) -> Tensor:
-    """Sums the bits of ``x [1, d]`` in blocks, as integers that may overflow: int32 ``[⌈d / BLOCK⌉]``."""
+    """Sums the bits of ``x [1, d]`` in blocks, as integers that may overflow: int32 ``[⌈d / SUMMED_BLOCK_ENTRIES⌉]``."""
     # Viewed as int16, the entries would be copied to a wider type for the sum. Padding makes d even, so they fit into int32.
     bits = x[0].view(torch.int32)
-    width = BLOCK * len(bits) // x.shape[1]  # the int32 words of a block
+    width = SUMMED_BLOCK_ENTRIES * len(bits) // x.shape[1]  # the int32 words of a block
     in_full_blocks = len(bits) - len(bits) % width
     sums = bits[:in_full_blocks].view(-1, width).sum(1, dtype=torch.int32)
     if in_full_blocks == len(bits):

@@ -21,7 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 from disttrain.core.complex_pairs import as_reals
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
-from disttrain.core.parameters import ParameterVector, Unit
+from disttrain.core.parameters import ParameterSlice, ParameterVector
 from disttrain.driver.model_state.buffers import merge_buffers
 from disttrain.optim import MatrixOptimizer
 from disttrain.worlds.same_start import logs_for_host, make_equal
@@ -39,20 +39,22 @@ class OptimizerCopies:
     def __init__(self, optimizers: Collection[Optimizer], vector: ParameterVector) -> None:
         self._optimizers = [optimizer for optimizer in optimizers if not isinstance(optimizer, MatrixOptimizer)]
         self._vector = vector
-        self._units = {id(vector.parameters[unit.name]): unit for unit in vector.layout.units}
+        self._params = {id(vector.parameters[param.name]): param for param in vector.layout.params}
         self._is_copy: dict[tuple[int, Any], bool] = {}  # by the optimizer's number and the key of the state
         self._num_entries = 0  # the number of values in the optimizers' state when its keys were last classified
 
-    def found(self) -> dict[str, tuple[Unit, Tensor]]:
-        """Returns each copy and its parameter's place in the vector, by a name that is the same on all workers."""
-        copies: dict[int, tuple[str, Unit, Tensor]] = {}  # by address: a wrapper may show the state of the optimizer inside
+    def found(self) -> dict[str, tuple[ParameterSlice, Tensor]]:
+        """Returns each copy and its parameter's slice of the vector, by a name that is the same on all workers."""
+        copies: dict[
+            int, tuple[str, ParameterSlice, Tensor]
+        ] = {}  # by address: a wrapper may show the state of the optimizer inside
         self._classify_new_keys()
         for (number, key), is_copy in self._is_copy.items():
             if is_copy:
-                for unit, copy in self._tensors(self._optimizers[number], key):
-                    copies.setdefault(copy.data_ptr(), (f"{unit.name}, {key}", unit, copy))
+                for param, copy in self._tensors(self._optimizers[number], key):
+                    copies.setdefault(copy.data_ptr(), (f"{param.name}, {key}", param, copy))
         by_name = sorted(copies.values(), key=lambda entry: entry[0])  # workers may have created their states in different orders
-        return {name: (unit, copy) for name, unit, copy in by_name}
+        return {name: (param, copy) for name, param, copy in by_name}
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -67,13 +69,13 @@ class OptimizerCopies:
         yield
         if x._version != version:
             shift = before.neg_().add_(x)[0]  # x - before, without another tensor of the model's size
-            for unit, copy in copies.values():
-                copy.add_(unit.of(shift).to(copy.device))
+            for param, copy in copies.values():
+                copy.add_(param.of(shift).to(copy.device))
 
     def renew(self) -> None:
         """Overwrites the copies with the vector's present weights."""
-        for unit, copy in self.found().values():
-            copy.copy_(unit.of(self._vector.x[0]))
+        for param, copy in self.found().values():
+            copy.copy_(param.of(self._vector.x[0]))
 
     @contextmanager
     def equal_to_the_weights(self) -> Iterator[None]:
@@ -102,18 +104,18 @@ class OptimizerCopies:
                 if (number, key) not in self._is_copy:
                     self._is_copy[number, key] = self._are_near(optimizer, key)
 
-    def _tensors(self, optimizer: Optimizer, key: Any) -> Iterator[tuple[Unit, Tensor]]:
+    def _tensors(self, optimizer: Optimizer, key: Any) -> Iterator[tuple[ParameterSlice, Tensor]]:
         """Yields the state under ``key`` that could be a copy: floats in the shape of their parameter."""
         for parameter, state in optimizer.state.items():
-            unit = self._units.get(id(parameter))
-            if unit is None:
+            param = self._params.get(id(parameter))
+            if param is None:
                 continue
             value = state.get(key)
             if not isinstance(value, Tensor) or value.is_conj():
                 continue
             value = as_reals(value.detach() if value.requires_grad else value)
-            if value.shape == unit.shape and value.is_floating_point():
-                yield unit, value
+            if value.shape == param.shape and value.is_floating_point():
+                yield param, value
 
     def _are_near(self, optimizer: Optimizer, key: Any) -> bool:
         """Returns whether the state under ``key``, over all parameters together, is near enough to the weights to be a copy."""
@@ -121,8 +123,8 @@ class OptimizerCopies:
             return False
         squared_distance = 0.0
         squared_norm = 0.0
-        for unit, value in self._tensors(optimizer, key):
-            weights = unit.of(self._vector.x[0]).float()
+        for param, value in self._tensors(optimizer, key):
+            weights = param.of(self._vector.x[0]).float()
             squared_distance += float((value.to(weights) - weights).square().sum())
             squared_norm += float(weights.square().sum())
         return squared_distance < NEAR**2 * squared_norm

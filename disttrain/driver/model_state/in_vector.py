@@ -31,7 +31,7 @@ from disttrain.core.shared_memory import held_elsewhere
 from disttrain.core.wrapping import replaced
 from disttrain.driver.model_state.constraints import Constraints, block_sums, write_lifetime_steps
 from disttrain.driver.model_state.copies import OptimizerCopies, differing_average, merge_average, merge_common
-from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_places, written_result
+from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_indices, written_result
 from disttrain.driver.model_state.state_dicts import keep_writes
 from disttrain.driver.model_state.weights import ModelWeights, Take
 from disttrain.driver.model_state.whole import WholeWeights
@@ -182,7 +182,7 @@ class WeightsInVector(WholeWeights):
 
         At the end of a step, a strategy that averages gradients leaves the vector alone, so nothing is copied for it.
         """
-        self.vector.reclaim(self.permuted.values())  # the optimizers of bitsandbytes give them contiguous memory
+        self.vector.restore_memory(self.permuted.values())  # the optimizers of bitsandbytes give them contiguous memory
         self._loads.state_dicts.forget_writes()
         if self.strategy.replicated:
             may_change_vector = isinstance(self.strategy, ForwardOnly) or not ends_a_step
@@ -232,8 +232,8 @@ class WeightsInVector(WholeWeights):
                 self.vector.read()
                 was_written = not torch.equal(shown_fingerprint, self._fingerprint())
                 if was_written:
-                    for unit in self.vector.layout.units:
-                        keep_writes(unit.flat(own), unit.flat(parameters).to(own), unit.flat(self.vector.x).cpu())
+                    for param in self.vector.layout.params:
+                        keep_writes(param.flat(own), param.flat(parameters).to(own), param.flat(self.vector.x).cpu())
                 self.vector.x.copy_(own)
                 self.vector.write()
                 if not was_written:
@@ -251,7 +251,7 @@ class WeightsInVector(WholeWeights):
 
     # --- weights that the script loads ---------------------------------------------------------------------------------------
 
-    def reclaim(self, has_ended: bool = False) -> None:
+    def restore_memory(self, has_ended: bool = False) -> None:
         self._take_loads(has_ended)
 
     def _take_loads(self, has_ended: bool = False) -> bool:
@@ -259,7 +259,7 @@ class WeightsInVector(WholeWeights):
 
         Returns whether weights were loaded. ``has_ended`` says that the loop has made its last step.
         """
-        self.vector.reclaim()
+        self.vector.restore_memory()
         if self._was_loaded_in_place(has_ended):
             self._loads.count_as_a_load()
         if not self._loads.take_load():
@@ -287,7 +287,7 @@ class WeightsInVector(WholeWeights):
         return not is_evaluating and self._overwrites.is_a_load()
 
     def _fingerprint(self) -> Tensor:
-        """Returns bytes that change with the vector. Its block sums alone would miss entries that have swapped places."""
+        """Returns bytes that change with the vector. Its block sums alone would miss swapped entries."""
         parts = (block_sums(self.vector.x), self._overwrites.sample())
         return torch.cat([part.flatten().view(torch.uint8) for part in parts])
 
@@ -385,7 +385,7 @@ class WeightsInVector(WholeWeights):
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Restores the rounding errors of a saved :meth:`state`. The restored weights do not count as a load by the script."""
-        self.vector.reclaim()
+        self.vector.restore_memory()
         rounded = saved.get("rounded", [])
         # Release 0.3.0 could have a complex vector, and saved entries for it that do not fit today's real one.
         if not any(values.is_complex() for values in rounded):
@@ -400,9 +400,9 @@ class WeightsInVector(WholeWeights):
 
 def _overwrites_of(vector: ParameterVector) -> Overwrites:
     """Returns a detector of overwritten parameters that samples all of them by one indexing of the vector."""
-    units = vector.layout.units
+    params = vector.layout.params
     x = vector.x
-    numbers, places = sampled_places([unit.numel for unit in units])
-    offsets = torch.tensor([units[number].offset for number in numbers], dtype=torch.int64, device="cpu")
-    index = (places + offsets[:, None]).to(x.device)
+    numbers, indices = sampled_indices([param.numel for param in params])
+    offsets = torch.tensor([params[number].offset for number in numbers], dtype=torch.int64, device="cpu")
+    index = (indices + offsets[:, None]).to(x.device)
     return Overwrites(lambda: x[0][index])

@@ -86,7 +86,7 @@ class LoadWatch:
     def _note_load(self, part: nn.Module, *_: Any) -> None:
         """Runs before ``load_state_dict`` writes into a submodule. The first call notes the checksum of the old weights."""
         # The parameters may share other memory with a state dict. They go back into the vector, so that the load spares it.
-        self._vector.reclaim(part.parameters(recurse=False))
+        self._vector.restore_memory(part.parameters(recurse=False))
         if self._checksum_before is None:
             self._before_load()
             self._checksum_before = self._checksum()
@@ -95,7 +95,7 @@ class LoadWatch:
         self.state_dicts.forget_writes()
 
     def _checksum(self) -> int:
-        self._vector.reclaim()
+        self._vector.restore_memory()
         self._vector.read()
         return checksum(self._vector.x)
 
@@ -104,7 +104,7 @@ class Overwrites:
     """Distinguishes weights that a script has loaded in place after a step from clamped, masked or normalised ones.
 
     A load changes most entries of some parameter, and is rare: the script has not overwritten that parameter repeatedly of late.
-    ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_places`. Only :meth:`is_a_load` waits for a GPU.
+    ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_indices`. Only :meth:`is_a_load` waits for a GPU.
     """
 
     def __init__(self, sample: Callable[[], Tensor]) -> None:
@@ -136,8 +136,8 @@ class Overwrites:
         return ((now != own) & ~now.isnan()).sum(1) > SAMPLED // 2
 
 
-def sampled_places(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
-    """Returns the indices of the tensors to sample, and the places in each. A tensor with a single entry is left out.
+def sampled_indices(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
+    """Returns which tensors to sample, and the indices in each. A tensor with a single entry is left out.
 
     One entry would not distinguish a load from a clamp.
     """

@@ -102,7 +102,7 @@ class StateDicts:
             with replaced(self, "_is_temporary", True):
                 yield
         finally:
-            self._vector.reclaim()
+            self._vector.restore_memory()
 
     @contextmanager
     def for_a_file(self) -> Iterator[None]:

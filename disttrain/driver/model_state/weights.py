@@ -36,7 +36,7 @@ def vector_without_memory(layout: Layout, dtype: torch.dtype, device: torch.devi
 class ModelWeights:
     """The weights of ``module``, with which ``strategy`` has begun. The base class watches nothing, as after ``detach()``.
 
-    In each step, the driver calls :meth:`begin_step`, :meth:`reclaim`, :meth:`widen_if_needed`, :meth:`before_step`, the
+    In each step, the driver calls :meth:`begin_step`, :meth:`restore_memory`, :meth:`widen_if_needed`, :meth:`before_step`, the
     optimizer, and :meth:`after_step`. All methods run in the loop's thread, except :meth:`before_exchange`. With shards, all
     processes of the worker must make the same calls.
 
@@ -113,7 +113,7 @@ class ModelWeights:
     def begin_step(self, steps_made: int) -> None:
         """Raises a UserError if the script has done to the weights what this run cannot follow."""
 
-    def reclaim(self, has_ended: bool = False) -> None:
+    def restore_memory(self, has_ended: bool = False) -> None:
         """Notices what the script has done to the parameters. ``has_ended`` says that the loop has made its last step."""
 
     def widen_if_needed(self, step: int) -> bool:

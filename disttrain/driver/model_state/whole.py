@@ -36,11 +36,11 @@ from disttrain.worlds.world import World
 
 
 def named_parameters(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
-    """Returns the module's parameters, and then those that only the optimizer holds, named by their places in it."""
+    """Returns the module's parameters, and then those that only the optimizer holds, named by their indices in it."""
     named = dict(module.named_parameters())
     inside = {id(parameter) for parameter in named.values()}
     for number, group in enumerate(optimizer.param_groups):
-        named |= {f"optimizer.{number}.{place}": p for place, p in enumerate(group["params"]) if id(p) not in inside}
+        named |= {f"optimizer.{number}.{index}": p for index, p in enumerate(group["params"]) if id(p) not in inside}
     return named
 
 

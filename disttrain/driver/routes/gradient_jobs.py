@@ -10,7 +10,7 @@ from functools import update_wrapper
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import ReducesInPlace, overwrite, reduce_in_place
 from disttrain.worlds.world import InFlight, Lane
@@ -29,12 +29,12 @@ def least_entries(layout: Layout) -> int:
 class GradientJobs:
     """One pass's jobs. Nobody may touch a gradient until the job that :meth:`finish` returns is done.
 
-    A gradient without a unit, which the strategy does not know, gets the plain mean. All workers must add the same gradients in
-    the same portions, from one thread at a time.
+    A gradient whose ``param`` is None is unknown to the strategy, and gets the plain mean. All workers must add the same
+    gradients in the same portions, from one thread at a time.
 
     Args:
         factor: multiplies the gradients before the exchange.
-        is_whole_pass: whether all of the step's gradients come through this object. If not, none may have a unit.
+        is_whole_pass: whether all of the step's gradients come through this object. If not, the strategy must know none of them.
     """
 
     def __init__(self, strategy: Strategy, lane: Lane, factor: float = 1.0, is_whole_pass: bool = True) -> None:
@@ -44,32 +44,32 @@ class GradientJobs:
         self._is_whole_pass = is_whole_pass
         self._added: set[str] = set()
         self._min_entries = least_entries(strategy.layout)
-        self._held: list[tuple[Unit | None, Tensor]] = []  # the gradients for the next job
+        self._held: list[tuple[ParameterSlice | None, Tensor]] = []  # the gradients for the next job
         self._held_entries = 0
         self._copies: list[tuple[Tensor, Tensor]] = []  # of gradients that are not contiguous; only jobs use this list
         if is_whole_pass and lane.runs_at_once and isinstance(strategy, ReducesInPlace):
             strategy.before_the_first_job()
 
-    def add(self, units: Sequence[Unit | None], gradients: Sequence[Tensor]) -> None:
+    def add(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
         """Takes gradients in their parameters' shapes. The caller keeps them alive."""
-        self._hold(units, gradients)
+        self._hold(params, gradients)
         if self._held_entries >= self._min_entries:
             self._start(is_last=False)
 
-    def has_any(self, units: Sequence[Unit | None]) -> bool:
-        return any(unit.name in self._added for unit in units if unit is not None)
+    def has_any(self, params: Sequence[ParameterSlice | None]) -> bool:
+        return any(param.name in self._added for param in params if param is not None)
 
     def finish(self) -> InFlight:
         """Starts the last job. After a whole pass, the strategy gets zeros for those of its parameters that have not come."""
         if self._is_whole_pass and self._strategy.gradients is not None:  # None: the strategy has no reduction of its own
-            missing = [unit for unit in self._strategy.layout.units if unit.name not in self._added]
-            self._hold(missing, [self._strategy.x.new_zeros(unit.shape) for unit in missing])
+            missing = [param for param in self._strategy.layout.params if param.name not in self._added]
+            self._hold(missing, [self._strategy.x.new_zeros(param.shape) for param in missing])
         return self._start(is_last=True)
 
-    def _hold(self, units: Sequence[Unit | None], gradients: Sequence[Tensor]) -> None:
-        self._held += zip(units, gradients, strict=True)
+    def _hold(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
+        self._held += zip(params, gradients, strict=True)
         self._held_entries += sum(gradient.numel() for gradient in gradients)
-        self._added.update(unit.name for unit in units if unit is not None)
+        self._added.update(param.name for param in params if param is not None)
 
     def _start(self, is_last: bool) -> InFlight:
         held = self._held
@@ -83,15 +83,15 @@ class GradientJobs:
 
         return self._lane.start(update_wrapper(job, self._reduce))  # the job gets that method's name
 
-    def _reduce(self, held: Sequence[tuple[Unit | None, Tensor]], is_last: bool) -> None:
-        rows = [(unit, self._as_a_row(gradient)) for unit, gradient in held]
+    def _reduce(self, held: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> None:
+        rows = [(param, self._as_a_row(gradient)) for param, gradient in held]
         if rows and self._factor != 1:
             torch._foreach_mul_([row for _, row in rows], self._factor)
-        units = [unit for unit, _ in rows if unit is not None]
-        known = [row for unit, row in rows if unit is not None]
-        if units:
-            reduce_in_place(self._strategy, units, known)
-        unknown = [row for unit, row in rows if unit is None]
+        params = [param for param, _ in rows if param is not None]
+        known = [row for param, row in rows if param is not None]
+        if params:
+            reduce_in_place(self._strategy, params, known)
+        unknown = [row for param, row in rows if param is None]
         if unknown:
             mean = self._lane.mean(torch.cat(unknown, dim=1))
             overwrite(unknown, mean.split([row.shape[1] for row in unknown], dim=1))

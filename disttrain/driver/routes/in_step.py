@@ -3,7 +3,7 @@
 These are elastic runs, whose gradients go through a hub; sharded workers whose first process relays for the others; and runs with
 a *delay*, in which a step sends its own gradients, and gets the mean of the previous step's.
 
-Under FSDP, ``world.site`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
+Under FSDP, ``world.shard_group`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,7 +32,7 @@ def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
     part = strategy.world.part
     vector = vector.to(torch.promote_types(vector.dtype, torch.float32))
     # has_all_rows: each process owns whole parameters, and not FSDP's shards. is_joined: the worker's first process relays.
-    is_divided_by_parameters = part.has_all_rows and strategy.world.site.size > 1
+    is_divided_by_parameters = part.has_all_rows and strategy.world.shard_group.size > 1
     must_match_any_sharding = part.is_joined or strategy.world.elastic or is_divided_by_parameters
     if vector.is_cuda and not must_match_any_sharding:  # one norm of the whole vector saves launches
         return lengths(vector)[0]
@@ -95,11 +95,11 @@ class StepRoute(GradientRoute):
         """Gives the parameters the previous step's mean, in their gradients' own memory."""
         assert isinstance(self._strategy, MayDelayGradients)
         self._forget_unless(has_gradients)
-        units = self._strategy.layout.units
-        gradients = [self._own_gradient(unit.name) for unit in units]
+        params = self._strategy.layout.params
+        gradients = [self._own_gradient(param.name) for param in params]
         if self._weight != 1:
             torch._foreach_mul_(gradients, self._weight)
-        self._strategy.swap_gradients(units, gradients, with_the_mean)
+        self._strategy.swap_gradients(params, gradients, with_the_mean)
 
     def _forget_unless(self, has_gradients: bool) -> None:
         if not has_gradients:
@@ -134,18 +134,16 @@ class StepRoute(GradientRoute):
 
     def _reduce_(self, vector: Tensor) -> None:
         """Lets the strategy overwrite the gradients in ``vector [1, d]`` by the workers' mean."""
-        units = self._strategy.layout.units
-        gradients = [unit.flat(vector) for unit in units]
-        overwrite(gradients, self._strategy.reduce(units, gradients))
+        params = self._strategy.layout.params
+        gradients = [param.flat(vector) for param in params]
+        overwrite(gradients, self._strategy.reduce(params, gradients))
 
     def _read(self, vector: Tensor) -> None:
         """Copies the parameters' gradients into ``vector [1, d]``."""
-        places = dict(self._strategy.layout.named(vector[0]))
-        gradients = {
-            name: gradient_as_reals(self._parameters[name]) for name in places if self._parameters[name].grad is not None
-        }
+        views = dict(self._strategy.layout.named(vector[0]))
+        gradients = {name: gradient_as_reals(self._parameters[name]) for name in views if self._parameters[name].grad is not None}
         if gradients:
-            torch._foreach_copy_([places[name] for name in gradients], list(gradients.values()))
+            torch._foreach_copy_([views[name] for name in gradients], list(gradients.values()))
 
     def _write(self, vector: Tensor) -> None:
         """Makes the entries of ``vector [1, d]`` the parameters' gradients."""
@@ -159,7 +157,7 @@ class StepRoute(GradientRoute):
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
         norms = torch._foreach_norm([shard_of(gradient) for gradient in gradients], 1)
         used_here = torch.stack(norms).ne(0).cpu().int()  # one read from the GPU for all
-        used_in_any_shard = self._strategy.world.site.max(used_here).tolist()
+        used_in_any_shard = self._strategy.world.shard_group.max(used_here).tolist()
         for parameter, is_used in zip(parameters, used_in_any_shard, strict=True):
             if not is_used:
                 parameter.grad = None

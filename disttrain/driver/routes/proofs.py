@@ -1,6 +1,6 @@
 """What all routes need to prove that they give the result of the library's collective that they replace.
 
-A small *piece* of a real gradient goes through both. It has a row for each shard, and ends with *marks*, which show each
+A small *sample* of a real gradient goes through both. It has a row for each shard, and ends with *marks*, which show each
 process's weight in the result: entry i of a row is zero except in process i. They make a proof valid for a gradient of zeros too,
 and tell what differs.
 """
@@ -12,28 +12,28 @@ import torch
 from torch import Tensor
 
 REAL_ENTRIES = 32
-"""The entries of a real gradient in each row of the piece."""
+"""The entries of a real gradient in each row of the sample."""
 
 
 def sample_of(gradient: Tensor, num_rows: int) -> Tensor:
-    """Returns a copy of evenly spaced entries, for a piece with so many rows."""
+    """Returns a copy of evenly spaced entries, for a sample with so many rows."""
     flat = gradient.detach().reshape(-1)
     wanted = REAL_ENTRIES * num_rows
     return flat[:: max(1, len(flat) // wanted)][:wanted].clone()
 
 
-def marked_piece(entries: Tensor, num_rows: int, process: int, num_processes: int) -> Tensor:
-    """Returns one ``process``'s piece. Its rows have the real ``entries``, of which the largest is 1, and then the marks."""
-    piece = entries.new_zeros(num_rows, REAL_ENTRIES + num_processes, dtype=torch.float64)
+def marked_sample(entries: Tensor, num_rows: int, process: int, num_processes: int) -> Tensor:
+    """Returns one ``process``'s sample. Its rows have the real ``entries``, of which the largest is 1, and then the marks."""
+    sample = entries.new_zeros(num_rows, REAL_ENTRIES + num_processes, dtype=torch.float64)
     real = entries.double().nan_to_num(0.0, 0.0, 0.0)
     real = torch.cat([real, real.new_zeros(REAL_ENTRIES * num_rows - len(real))])
-    piece[:, :REAL_ENTRIES] = real.view(-1, num_rows).T / real.abs().max().clamp(min=1e-300)
-    piece[:, REAL_ENTRIES + process] = torch.arange(1, num_rows + 1, device=entries.device)
-    return piece.to(entries.dtype)
+    sample[:, :REAL_ENTRIES] = real.view(-1, num_rows).T / real.abs().max().clamp(min=1e-300)
+    sample[:, REAL_ENTRIES + process] = torch.arange(1, num_rows + 1, device=entries.device)
+    return sample.to(entries.dtype)
 
 
 def difference_of(ours: Tensor, theirs: Tensor, rounding: float, per_host: int) -> str:
-    """Says how two results for one row of the piece differ; empty if only by ``rounding``, the spacing of floats at 1."""
+    """Says how two results for one row of the sample differ; empty if only by ``rounding``, the spacing of floats at 1."""
     our_values = ours.double().tolist()
     their_values = theirs.double().tolist()
     if _agree(our_values, their_values, rounding):

@@ -27,7 +27,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.optim.several import members_of
-from disttrain.optim.trial_steps import TrialPlace, write_trial_steps
+from disttrain.optim.trial_steps import TrialTensors, write_trial_steps
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.delayed import LEAST_ENTRIES, PORTIONS
 from disttrain.strategies.roles import LateGradients, delays_gradients, late_gradients_of
@@ -239,7 +239,7 @@ class TrialSteps:
         stepped = {p for member in members_of(optimizer) for group in member.param_groups for p in group["params"]}
         gradients = self._own_gradients()
         steps = self._steps()
-        places = {}
+        trials = {}
         copies = {}  # of the steps whose parameters are on another device than the strategy's vector
         for name, parameter in self._parameters().items():
             if parameter not in stepped or name in self.written:
@@ -248,9 +248,9 @@ class TrialSteps:
             before = common.get(name, as_reals(shard_of(parameter)))  # it may be trained only since this step
             if steps[name].device != before.device:
                 copies[name] = steps[name].to(before.device)
-            places[parameter] = TrialPlace(before, gradients[name].to(before.device), factor, copies.get(name, steps[name]))
+            trials[parameter] = TrialTensors(before, gradients[name].to(before.device), factor, copies.get(name, steps[name]))
         for member in members_of(optimizer):
-            write_trial_steps(member, places)
+            write_trial_steps(member, trials)
         for name, step in copies.items():
             steps[name].copy_(step)
 

@@ -1,6 +1,6 @@
 """Keeps autocast's 16-bit copies of gathered matrices from outliving their layer.
 
-FSDP frees a block's float32 parameters after its forward pass. Autocast's copies of them would stay, in its cache and in
+FSDP frees a sharded module's float32 parameters after its forward pass. Autocast's copies of them would stay, in its cache and in
 autograd's graph, and add up to the whole model in every process. So saved-tensor hooks let autograd keep only a reference to the
 parameter behind such a copy. Backward casts the parameter again, which FSDP has gathered once more by then. Results do not
 change.
@@ -34,14 +34,14 @@ _RUNNING = threading.local()
 
 
 def free_autocast_copies(module: nn.Module) -> None:
-    """Hooks the layers in the sharded blocks of ``module``, for any autocast. Parameters outside the blocks are whole anyway."""
-    blocks = (part for part in sharded_parts(module) if part is not module)
-    innermost = {layer: block for block in blocks for layer in block.modules()}
-    for layer, block in innermost.items():
-        has_inner_blocks = any(part is not layer for part in sharded_parts(layer))
-        if _has_matrices(layer) and not has_inner_blocks and layer not in _HOOKED:
+    """Hooks the layers in the sharded submodules of ``module``, for any autocast. Other parameters are whole anyway."""
+    fsdp_modules = (part for part in sharded_parts(module) if part is not module)
+    innermost = {layer: fsdp_module for fsdp_module in fsdp_modules for layer in fsdp_module.modules()}
+    for layer, fsdp_module in innermost.items():
+        has_inner_modules = any(part is not layer for part in sharded_parts(layer))
+        if _has_matrices(layer) and not has_inner_modules and layer not in _HOOKED:
             _HOOKED.add(layer)
-            layer.register_forward_pre_hook(partial(_enter, block))
+            layer.register_forward_pre_hook(partial(_enter, fsdp_module))
             layer.register_forward_hook(_leave, prepend=True, always_call=True)  # before FSDP's own
 
 
@@ -57,10 +57,10 @@ def _is_casting(layer: nn.Module) -> bool:
     return any(p.dtype == torch.float32 and torch.is_autocast_enabled(p.device.type) for p in layer.parameters())
 
 
-def _enter(block: Any, layer: nn.Module, _: Any) -> None:
+def _enter(fsdp_module: Any, layer: nn.Module, _: Any) -> None:
     """Runs before a layer's forward: begins to record its casts, and to pack the tensors that autograd saves."""
     if _is_casting(layer) and _autograd_keeps_tensors():
-        copies = _Copies(block)
+        copies = _Copies(fsdp_module)
         _RUNNING.layer = layer
         _RUNNING.contexts = ExitStack()
         _RUNNING.contexts.enter_context(copies)
@@ -96,17 +96,17 @@ class _Kept(NamedTuple):
 
 
 class _Recast(NamedTuple):
-    """Stands for a saved view of the 16-bit copy of ``source``, which is a parameter of ``block`` or a view of one."""
+    """Stands for a saved view of the 16-bit copy of ``source``, which is a parameter of ``fsdp_module`` or a view of one."""
 
-    block: Any
+    fsdp_module: Any
     source: Tensor
     dtype: torch.dtype
     view: tuple[Any, ...]  # shape, strides and storage offset, for as_strided
 
     def unpack(self) -> Tensor:
-        # FSDP gathers a block when backward reaches its outputs. A loss on the block's inner values may get here before that.
+        # FSDP gathers a module when backward reaches its outputs. A loss on the module's inner values may get here before that.
         if not self.source.untyped_storage().nbytes():
-            self.block.unshard()
+            self.fsdp_module.unshard()
         return self.source.detach().to(self.dtype).as_strided(*self.view)
 
 
@@ -115,9 +115,9 @@ class _Copies(TorchDispatchMode):
 
     supports_higher_order_operators = True
 
-    def __init__(self, block: Any) -> None:
+    def __init__(self, fsdp_module: Any) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._block = block
+        self._fsdp_module = fsdp_module
         self._sources = WeakKeyDictionary[torch.UntypedStorage, Tensor]()
 
     @classmethod
@@ -136,7 +136,7 @@ class _Copies(TorchDispatchMode):
         may_be_a_copy = tensor.layout == torch.strided and tensor.dtype in HALVES and not tensor._version
         source = self._sources.get(tensor.untyped_storage()) if may_be_a_copy else None
         if source is not None:
-            return _Recast(self._block, source, tensor.dtype, (tensor.shape, tensor.stride(), tensor.storage_offset()))
+            return _Recast(self._fsdp_module, source, tensor.dtype, (tensor.shape, tensor.stride(), tensor.storage_offset()))
         return _Kept(tensor.detach(), tensor._version)
 
 

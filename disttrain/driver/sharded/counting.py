@@ -21,7 +21,7 @@ REPLACEABLE = ("DefaultAllGather", "DefaultReduceScatter", "_Counted")
 
 
 def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:
-    """Counts into ``traffic`` from now on. If ``rounded``, for autocast, blocks are gathered in bfloat16."""
+    """Counts into ``traffic`` from now on. If ``rounded``, for autocast, FSDP modules are gathered in bfloat16."""
     group = mesh.get_group(mesh.ndim - 1)  # the mesh's last axis is the one that shards
     COUNTED[group] = traffic  # our other collectives over this group look it up there
     by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config(group)
@@ -54,7 +54,7 @@ class _Counted:
     FSDP calls ``allocate`` for its buffers, and then the object itself. ``wire_bytes`` computes the bytes sent from the input's
     bytes and the group's size.
 
-    On a GPU, it counts the seconds of FSDP's stream. They include the time that FSDP hides behind another block's computation.
+    On a GPU, it counts the seconds of FSDP's stream. They include the time that FSDP hides behind another module's computation.
     """
 
     def __init__(self, traffic: Traffic, collective: Callable[..., Any], wire_bytes: Callable[[int, int], int]) -> None:
@@ -72,7 +72,7 @@ class _Counted:
 
 
 class _Rounded(_Counted):
-    """Sends float32 values as bfloat16, to which autocast rounds matrices anyway; a block's other parameters lose digits too.
+    """Sends float32 values as bfloat16, to which autocast rounds matrices anyway; the other parameters lose digits too.
 
     With FSDP's own MixedPrecisionPolicy, the module would see bfloat16, which norms refuse with float32 inputs.
     """

@@ -4,16 +4,17 @@ Such a strategy makes rounds itself, on the whole parameters that this process o
 *delegate*, which works on this process's FSDP shards. The strategy's state includes the delegate's, under names with ``PREFIX``.
 Each method here splits the names by that prefix, and lets the matching class handle each half.
 
-`attachment.py` is the caller. As in `state.py`, a *piece* is one parameter's part of a state, and *small* states are not divided.
+`attachment.py` is the caller. As in `state.py`, a *parameter state* is one parameter's part of a state, and *small* states are
+not divided.
 """
 
 from torch import Tensor
 
 from disttrain.driver.sharded.division import Division
 from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
-from disttrain.driver.sharded.state import DividedState, Pieces, States
+from disttrain.driver.sharded.state import DividedState, SavedStates, States
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import Blocks, DelegatesGradients
+from disttrain.strategies.roles import DelegatesGradients, StateLayout
 
 PREFIX = DelegatesGradients.PREFIX
 
@@ -22,7 +23,7 @@ class StateWithADelegate(DividedState):
     """Divides the delegate's states by :class:`StateOfShards`, and all others as the base class does."""
 
     def __init__(self, strategy: Strategy, division: Division, shards: OwnShards) -> None:
-        super().__init__(strategy, division, shards.site)
+        super().__init__(strategy, division, shards.shard_group)
         self._shards = shards
 
     @property
@@ -31,7 +32,7 @@ class StateWithADelegate(DividedState):
         # Without a delegate, a bare Strategy stands in, which has no state.
         return StateOfShards(self._strategy.delegate or Strategy(), self._shards)
 
-    def _divided(self, states: States) -> dict[str, Blocks | None]:
+    def _divided(self, states: States) -> dict[str, StateLayout | None]:
         """Hides the delegate's states from the base class, which would divide them by shard owners."""
         return super()._divided(_of_rounds(states))
 
@@ -39,22 +40,24 @@ class StateWithADelegate(DividedState):
         of_gradients = {name: state for name, state in states.items() if name.startswith(PREFIX)}
         return super().small(_of_rounds(states)) | self._of_the_delegate.small(of_gradients)
 
-    def pieces(self) -> dict[str, Tensor]:
-        return super().pieces() | _prefixed(self._of_the_delegate.pieces())
+    def parameter_states(self) -> dict[str, Tensor]:
+        return super().parameter_states() | _prefixed(self._of_the_delegate.parameter_states())
 
-    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
-        of_rounds = {name: pieces for name, pieces in saved.items() if not name.startswith(PREFIX)}
-        of_gradients = {name.removeprefix(PREFIX): pieces for name, pieces in saved.items() if name.startswith(PREFIX)}
-        return super().own_pieces(of_rounds) | _prefixed(self._of_the_delegate.own_pieces(of_gradients))
+    def own_parameter_states(self, saved: SavedStates) -> dict[str, Tensor]:
+        of_rounds = {name: parameter_states for name, parameter_states in saved.items() if not name.startswith(PREFIX)}
+        of_gradients = {
+            name.removeprefix(PREFIX): parameter_states for name, parameter_states in saved.items() if name.startswith(PREFIX)
+        }
+        return super().own_parameter_states(of_rounds) | _prefixed(self._of_the_delegate.own_parameter_states(of_gradients))
 
-    def take_pieces(self, pieces: States) -> None:
-        of_gradients = {name.removeprefix(PREFIX): piece for name, piece in pieces.items() if name.startswith(PREFIX)}
-        self._of_the_delegate.take_pieces(of_gradients)
+    def restore_parameter_states(self, parameter_states: States) -> None:
+        of_gradients = {name.removeprefix(PREFIX): state for name, state in parameter_states.items() if name.startswith(PREFIX)}
+        self._of_the_delegate.restore_parameter_states(of_gradients)
 
 
 def _of_rounds(states: States) -> States:
     return {name: state for name, state in states.items() if not name.startswith(PREFIX)}
 
 
-def _prefixed(pieces: States) -> dict[str, Tensor]:
-    return {PREFIX + name: piece for name, piece in pieces.items()}
+def _prefixed(parameter_states: States) -> dict[str, Tensor]:
+    return {PREFIX + name: state for name, state in parameter_states.items()}

@@ -1,8 +1,8 @@
 """Turns each replica of torch's hybrid sharding into a worker, whose gradients a strategy averages in place of FSDP.
 
-A hybrid mesh has a row of processes for each replica. FSDP reduce-scatters a block's gradients along the row, and then
-all-reduces them between the rows. Torch's ``set_all_reduce_hook`` cannot replace that all-reduce, because it runs after it.
-So we turn the all-reduce off. Replicas are *apart* while it is off. These of FSDP's settings change a reduction:
+A hybrid mesh has a row of processes for each replica. FSDP reduce-scatters a module's gradients along the row, and then
+all-reduces them between the rows. Torch's ``set_all_reduce_hook`` cannot replace that all-reduce, because it runs after it. So we
+turn the all-reduce off. Replicas are *apart* while it is off. These of FSDP's settings change a reduction:
 
 =====================================  ========================================================================================
 ``set_gradient_divide_factor``         makes FSDP add the replicas' gradients. Each replica multiplies its own by their number,
@@ -85,7 +85,7 @@ class ReplicaSwitch:
             group.mesh_info.replicate_process_group = self.alone if are_apart else self.replicas_of(group)
 
     def _post_backward(self, group: Any, original: Callable[..., None], /, *arguments: Any) -> None:
-        """Runs FSDP's reduction of a block, with a hook of ours before the program's own."""
+        """Runs FSDP's reduction of a module, with a hook of ours before the program's own."""
         ours = self._hook_for(group)
         if ours is None:
             original(*arguments)

@@ -1,7 +1,7 @@
 """Reads and writes the parameters of a module that ``fully_shard`` has sharded, and moves them to and from their shard owners.
 
-FSDP gives every process of a *site*, which has one copy of the model, some rows of every parameter. A strategy may need whole
-matrices. So `division.py` assigns each *piece*, a parameter or a range of its rows, to one process: its *shard owner*.
+FSDP gives every process of a *shard group*, which has one copy of the model, some rows of every parameter. A strategy may need
+whole matrices. So `division.py` assigns each *slice*, a parameter or a range of its rows, to one process: its *shard owner*.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -16,11 +16,11 @@ from disttrain.core.errors import UserError
 from disttrain.core.parameters import check_alike
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.counting import parameter_groups
-from disttrain.driver.sharded.division import Piece
+from disttrain.driver.sharded.division import OwnedSlice
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.worlds.same_start import sync_initial_state
+from disttrain.worlds.shard_group import ShardGroup
 from disttrain.worlds.shards import Cut, ShardHolders
-from disttrain.worlds.site_group import ShardGroup
 from disttrain.worlds.torch_world import TorchWorld
 
 MOVED_ENTRIES = 2**24
@@ -35,8 +35,8 @@ Shards = Mapping[str, Tensor]
 class ShardedModel:
     """The parameters of a sharded module. All processes must call :meth:`read`, :meth:`write` and :meth:`one_by_one` alike.
 
-    Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``site``. In a
-    hybrid mesh, the site is one row. The shards must lie on the mesh's device, unless FSDP ``may_offload`` them.
+    Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``shard_group``.
+    In a hybrid mesh, the shard group is one row. The shards must lie on the mesh's device, unless FSDP ``may_offload`` them.
 
     Attributes:
         holders: the processes that hold the shards. Its ``collect`` gathers tensors onto their owners, and ``spread`` scatters.
@@ -44,7 +44,7 @@ class ShardedModel:
         after_writing: is called whenever this class has changed the parameters' shards.
     """
 
-    def __init__(self, module: nn.Module, site: ShardGroup, may_offload: bool = False) -> None:
+    def __init__(self, module: nn.Module, shard_group: ShardGroup, may_offload: bool = False) -> None:
         refuse_other_parallelism(module)
         self._module = module
         self.after_writing: Callable[[], None] = lambda: None
@@ -54,7 +54,7 @@ class ShardedModel:
         self.frozen = {name: p for name, p in self.parameters.items() if not p.requires_grad}
         check_alike(list(self.trained.items()))
         for name, parameter in self.trained.items():
-            _check(name, parameter, site.ranks, may_offload)
+            _check(name, parameter, shard_group.ranks, may_offload)
         reduce_unused_parameters(module)
         free_autocast_copies(module)
         first = next(iter(self.trained.values()))
@@ -79,40 +79,40 @@ class ShardedModel:
 
     # --- between shards and shard owners -----------------------------------------------------------------------------
 
-    def read(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
-        """Copies ``pieces`` from the shards into the vector ``x`` of their shard owners.
+    def read(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None = None) -> None:
+        """Copies ``slices`` from the shards into the vector ``x`` of their shard owners.
 
         ``shards`` replaces the parameters as the source, by tensors of the same shapes, such as their gradients.
         """
-        for cuts, shard_owners, parts, owned in self._batches(pieces, x, shards):
-            for place, whole in zip(owned, self.holders.collect(cuts, shard_owners, parts), strict=True):
-                place.copy_(whole)
+        for cuts, shard_owners, parts, owned in self._batches(slices, x, shards):
+            for view, whole in zip(owned, self.holders.collect(cuts, shard_owners, parts), strict=True):
+                view.copy_(whole)
 
-    def write(self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None = None) -> None:
-        """Copies ``pieces`` back from the shard owners' vectors ``x`` into the shards: the reverse of :meth:`read`."""
+    def write(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None = None) -> None:
+        """Copies ``slices`` back from the shard owners' vectors ``x`` into the shards: the reverse of :meth:`read`."""
         self.reshard()
-        for cuts, shard_owners, parts, owned in self._batches(pieces, x, shards):
-            for place, part in zip(parts, self.holders.spread(cuts, shard_owners, owned, x), strict=True):
-                place.copy_(part)
+        for cuts, shard_owners, parts, owned in self._batches(slices, x, shards):
+            for view, part in zip(parts, self.holders.spread(cuts, shard_owners, owned, x), strict=True):
+                view.copy_(part)
         if shards is None:
             self.after_writing()
 
     def _batches(
-        self, pieces: Sequence[Piece], x: Tensor, shards: Shards | None
+        self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None
     ) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
         """Yields four lists for each all-to-all.
 
-        Three have an entry for each piece of the batch: its cut, its shard owner, and a view of this process's shard of it. The
-        fourth has views of ``x``, only for the pieces that this process owns.
+        Three have an entry for each slice of the batch: its cut, its shard owner, and a view of this process's shard of it. The
+        fourth has views of ``x``, only for the slices that this process owns.
         """
         rank = self.holders.rank
         shards = shards or self.trained
-        for batch in in_batches(pieces, lambda piece: piece.in_model.numel, MOVED_ENTRIES):
-            ranges = [(piece.in_model.name, piece.rows) for piece in batch]
+        for batch in in_batches(slices, lambda owned_slice: owned_slice.in_model.numel, MOVED_ENTRIES):
+            ranges = [(owned_slice.in_model.name, owned_slice.rows) for owned_slice in batch]
             cuts = [self._cuts[name].of_rows(*rows) for name, rows in ranges]
-            shard_owners = [piece.shard_owner for piece in batch]
+            shard_owners = [owned_slice.shard_owner for owned_slice in batch]
             parts = [shard_of(shards[name])[self._cuts[name].rows_at(rank, *rows)] for name, rows in ranges]
-            owned = [piece.at_owner.of(x[0]) for piece in batch if piece.shard_owner == rank]
+            owned = [owned_slice.at_owner.of(x[0]) for owned_slice in batch if owned_slice.shard_owner == rank]
             yield cuts, shard_owners, parts, owned
 
     # --- this process's shards ---------------------------------------------------------------------------------------
@@ -133,19 +133,19 @@ class ShardedModel:
         self.after_writing()
 
 
-def start_from_one_model(module: nn.Module, site: ShardGroup) -> None:
+def start_from_one_model(module: nn.Module, shard_group: ShardGroup) -> None:
     """Gives all processes of a worker the leader's buffers and unsharded parameters."""
     reshard(module)
     named = [*module.named_parameters(), *module.named_buffers()]
     ignored = {name for name, tensor in named if is_sharded(tensor) or tensor.is_meta}
-    sync_initial_state(module, TorchWorld(site.group), ignored=ignored)
+    sync_initial_state(module, TorchWorld(shard_group.group), ignored=ignored)
 
 
 def refuse_other_parallelism(module: nn.Module) -> None:
     """Raises a UserError if a parameter's mesh has more processes than FSDP uses. A driver would take them for replicas."""
-    for block in parameter_groups(module):
-        fsdps = getattr(block.mesh_info, "shard_mesh_size", 1) * getattr(block.mesh_info, "replicate_mesh_size", 1)
-        if any(each.sharded_param.device_mesh.size() > fsdps for each in block.fsdp_params):
+    for fsdp_group in parameter_groups(module):
+        fsdps = getattr(fsdp_group.mesh_info, "shard_mesh_size", 1) * getattr(fsdp_group.mesh_info, "replicate_mesh_size", 1)
+        if any(each.sharded_param.device_mesh.size() > fsdps for each in fsdp_group.fsdp_params):
             raise UserError(OTHER_PARALLELISM)
 
 

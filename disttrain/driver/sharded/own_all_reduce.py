@@ -38,14 +38,14 @@ class OwnAllReduce(FSDPRoute):
         return self._has_left_a_step
 
     def _count_equally(self) -> bool:
-        """Returns whether all sites have the same weight in this step's mean, as FSDP's all-reduce assumes."""
+        """Returns whether all shard groups have the same weight in this step's mean, as FSDP's all-reduce assumes."""
         return self._strategy.context.gradient_weights is None and (self._loop is None or self._loop.balancer.row.is_even)
 
-    def _before_forward(self, block: nn.Module, arguments: Any) -> None:
+    def _before_forward(self, fsdp_module: nn.Module, arguments: Any) -> None:
         must_be_apart = not self._count_equally()
         if self._switch.are_apart != must_be_apart:
             self._switch.keep_apart(must_be_apart)
-        super()._before_forward(block, arguments)
+        super()._before_forward(fsdp_module, arguments)
 
     def _after_reduction(self, parameter: Tensor) -> None:
         if self._switch.are_apart:
@@ -69,10 +69,10 @@ class OwnAllReduce(FSDPRoute):
 
 
 class _CountedAllReduce:
-    """Counts the bytes and seconds of one block's all-reduce, which lies between its reduce-scatter and FSDP's hook.
+    """Counts the bytes and seconds of one FSDP module's all-reduce, which lies between its reduce-scatter and FSDP's hook.
 
     It wraps the reduce-scatter of FSDP's parameter ``group`` only to learn when the all-reduce starts.
-    On a GPU, the seconds include those that FSDP hides behind another block's computation.
+    On a GPU, the seconds include those that FSDP hides behind another module's computation.
     """
 
     _start: Moment
@@ -94,6 +94,6 @@ class _CountedAllReduce:
 
     def _after_all_reduce(self, gradients: Tensor) -> None:
         world = self._world
-        num_bytes = world.site.size * gradients.nbytes  # traffic is counted for the worker, whose processes all send
+        num_bytes = world.shard_group.size * gradients.nbytes  # traffic is counted for the worker, whose processes all send
         world.traffic.add(num_bytes, all_reduce_wire_bytes(num_bytes, world.size))
         world.traffic.has_waited(self._start, moment_on(world.device))

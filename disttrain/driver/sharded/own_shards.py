@@ -3,8 +3,8 @@
 `part.py` chooses this among fixed hosts with equally many processes. Each process then averages the gradients of its shards
 with its *peers*, which have the same shards in the other hosts. The strategy never moves weights, so its vector has no memory.
 
-A *piece* is one parameter's part of a state. Under the reducer ``two_phase``, each host averages a slice of every gradient as its
-*server*, and keeps what compressing that mean has lost: the *server error*.
+A *parameter state* is one parameter's part of a state. Under the reducer ``two_phase``, each host averages a slice of every
+gradient as its *server*, and keeps what compressing that mean has lost: the *server error*.
 """
 
 import math
@@ -19,41 +19,41 @@ from disttrain.core.dtensors import shard_of, sharded_parts
 from disttrain.core.parameters import Layout, lay_out
 from disttrain.driver.model_state.weights import vector_without_memory
 from disttrain.driver.sharded.model import ShardedModel
-from disttrain.driver.sharded.state import SPREAD_SERVER_ERROR, Pieces, piece_name
+from disttrain.driver.sharded.state import SPREAD_SERVER_ERROR, SavedStates, state_name
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import HasStatesByParameter
 from disttrain.worlds.model_part import ModelPart
-from disttrain.worlds.site_group import ShardGroup
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class OwnShards(ModelPart):
-    """This process's shards of a ``module``. Raises a ValueError if the module is not sharded over the ``site``.
+    """This process's shards of a ``module``. Raises a ValueError if the module is not sharded over the ``shard_group``.
 
     The strategy sees this object as ``world.part``, and asks it whatever concerns the whole model.
 
     Attributes:
-        blocks: for each trained parameter's name, the module with which FSDP gathers and reduces it.
-        layout: the shards' places in ``x``, sorted by block. FSDP usually reduces them in the reverse of this order.
+        fsdp_modules: for each trained parameter's name, the module with which FSDP gathers and reduces it.
+        layout: the shards' slices of ``x``, sorted by FSDP module. FSDP usually reduces them in the reverse of this order.
         x: the strategy's vector ``[1, d]``. It has no memory, and only gives shape, dtype and device.
     """
 
     has_all_rows = False  # a message has only some rows of each matrix
 
-    def __init__(self, module: nn.Module, site: ShardGroup, model: ShardedModel | None = None) -> None:
-        self.site = site
-        self.model = model or ShardedModel(module, site)
+    def __init__(self, module: nn.Module, shard_group: ShardGroup, model: ShardedModel | None = None) -> None:
+        self.shard_group = shard_group
+        self.model = model or ShardedModel(module, shard_group)
         modules = sharded_parts(module)
         trained = self.model.trained
         # Outer modules come first, so the innermost one that has a parameter wins.
-        innermost = {parameter: number for number, block in enumerate(modules) for parameter in block.parameters()}
+        innermost = {parameter: number for number, fsdp_module in enumerate(modules) for parameter in fsdp_module.parameters()}
         names = sorted(trained, key=lambda name: innermost[trained[name]])
-        self.blocks: dict[str, nn.Module] = {name: modules[innermost[trained[name]]] for name in names}
+        self.fsdp_modules: dict[str, nn.Module] = {name: modules[innermost[trained[name]]] for name in names}
         self.layout = lay_out([(name, shard_of(trained[name])) for name in names])
         self._whole = lay_out(list(trained.items()))
         self.x = vector_without_memory(self.layout, self.model.like.dtype, self.model.like.device)
 
-    def show_to(self, world: SiteWorld) -> None:
+    def show_to(self, world: ShardedWorld) -> None:
         world.part = self
 
     def whole(self, layout: Layout) -> Layout:
@@ -66,7 +66,7 @@ class OwnShards(ModelPart):
 
 
 class StateOfShards:
-    """The state of a ``strategy`` that has begun on a process's own shards. Its pieces have the names of `state.py`.
+    """The state of a ``strategy`` that has begun on a process's own shards. Its states have the names of `state.py`.
 
     It does for shards what ``DividedState`` does for whole parameters. An *expendable* state may begin anew from zero, because
     training rebuilds it within a few steps.
@@ -77,70 +77,74 @@ class StateOfShards:
         self._part = part
 
     def small(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Returns the counters and flags. All other states are saved by :meth:`pieces`."""
+        """Returns the counters and flags. All other states are saved by :meth:`parameter_states`."""
         return {name: state for name, state in states.items() if not (state.is_floating_point() or is_expendable(name))}
 
     def _of_this_process(self) -> dict[str, Tensor]:
         """Returns the expendable states, undivided. Their names match again only in a host with as many processes."""
-        site = self._part.site
+        shard_group = self._part.shard_group
         states = self._strategy.local
-        return {f"{name} of process {site.rank} of {site.size}": state for name, state in states.items() if is_expendable(name)}
+        return {
+            f"{name} of process {shard_group.rank} of {shard_group.size}": state
+            for name, state in states.items()
+            if is_expendable(name)
+        }
 
     def _by_parameter(self) -> dict[str, dict[str, Tensor]]:
         """Returns tensors ``[1, entries of the shard]``, by the kind of state and then by the parameter's name."""
         return self._strategy.states_by_parameter() if isinstance(self._strategy, HasStatesByParameter) else {}
 
-    def pieces(self) -> dict[str, Tensor]:
-        """Returns the states of this process's shards. All processes' pieces of one name, concatenated, cover a parameter."""
-        pieces: dict[str, Tensor] = {}
+    def parameter_states(self) -> dict[str, Tensor]:
+        """Returns the states of this process's shards. All processes' states of one name, concatenated, cover a parameter."""
+        parameter_states: dict[str, Tensor] = {}
         for kind, states in self._by_parameter().items():
             saved_kind = SPREAD_SERVER_ERROR if kind == SERVER_ERROR else kind
-            pieces |= {piece_name(saved_kind, name): state for name, state in states.items()}
-        return pieces | self._of_this_process()
+            parameter_states |= {state_name(saved_kind, name): state for name, state in states.items()}
+        return parameter_states | self._of_this_process()
 
-    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
-        """Cuts this process's entries out of the pieces that any number of processes have ``saved``."""
+    def own_parameter_states(self, saved: SavedStates) -> dict[str, Tensor]:
+        """Cuts this process's entries out of the states that any number of processes have ``saved``."""
         kinds = [kind for kind in self._by_parameter() if kind != SERVER_ERROR]
-        names = {piece_name(kind, name): name for kind in kinds for name in self._part.blocks}
-        pieces = {piece: self._own_entries(name, saved[piece]) for piece, name in names.items() if piece in saved}
-        return pieces | {name: saved[name][0] for name in self._of_this_process() if name in saved}
+        names = {state_name(kind, name): name for kind in kinds for name in self._part.fsdp_modules}
+        parameter_states = {key: self._own_entries(name, saved[key]) for key, name in names.items() if key in saved}
+        return parameter_states | {name: saved[name][0] for name in self._of_this_process() if name in saved}
 
-    def take_pieces(self, pieces: Mapping[str, Tensor]) -> None:
-        """Hands the restored :meth:`pieces` back to the strategy, of whose states they may be copies."""
+    def restore_parameter_states(self, parameter_states: Mapping[str, Tensor]) -> None:
+        """Hands the restored :meth:`parameter_states` back to the strategy, of whose states they may be copies."""
         if not isinstance(self._strategy, HasStatesByParameter):
             return
-        names = list(self._part.blocks)
-        suffix = piece_name("", names[0])
-        kinds = [piece.removesuffix(suffix) for piece in pieces if piece.endswith(suffix)]
-        self._strategy.take_states({kind: {name: pieces[piece_name(kind, name)] for name in names} for kind in kinds})
+        names = list(self._part.fsdp_modules)
+        suffix = state_name("", names[0])
+        kinds = [key.removesuffix(suffix) for key in parameter_states if key.endswith(suffix)]
+        self._strategy.take_states({kind: {name: parameter_states[state_name(kind, name)] for name in names} for kind in kinds})
 
-    def server_errors(self, saved: Pieces) -> dict[str, Tensor]:
+    def server_errors(self, saved: SavedStates) -> dict[str, Tensor]:
         """Returns the ``saved`` server errors for this process's shards, by parameter. Those not saved are left out.
 
         Each is *spread*: it has its shard's size, with zeros in the slices that other hosts average.
         """
         errors = {}
         world = self._strategy.world
-        for unit in self._part.whole(self._part.layout).units:
-            spread = saved.get(piece_name(SPREAD_SERVER_ERROR, unit.name))
+        for param in self._part.whole(self._part.layout).params:
+            spread = saved.get(state_name(SPREAD_SERVER_ERROR, param.name))
             if spread:
-                errors[unit.name] = self._own_entries(unit.name, spread)
+                errors[param.name] = self._own_entries(param.name, spread)
                 continue
-            pieces = saved.get(piece_name(SERVER_ERROR, unit.name))
-            if pieces:  # saved by a shard owner, as only this host's slice; alone() pads that with zeros
-                parts = self._strategy.config.compressor.parts(unit.shape, world.size)
-                errors[unit.name] = self._own_entries(unit.name, [parts.alone(pieces[0], world.rank)])
+            shards = saved.get(state_name(SERVER_ERROR, param.name))
+            if shards:  # saved by a shard owner, as only this host's slice; alone() pads that with zeros
+                parts = self._strategy.config.compressor.parts(param.shape, world.size)
+                errors[param.name] = self._own_entries(param.name, [parts.alone(shards[0], world.rank)])
         return errors
 
-    def _own_entries(self, name: str, pieces: Sequence[Tensor]) -> Tensor:
-        """Returns the columns of this process's shard from the concatenated ``pieces``, without concatenating all of them."""
+    def _own_entries(self, name: str, shards: Sequence[Tensor]) -> Tensor:
+        """Returns the columns of this process's shard from the concatenated ``shards``, without concatenating all of them."""
         whole = self._part.model.trained[name]
-        site = self._part.site
-        rows_per_shard = math.ceil(len(whole) / site.size)  # as FSDP cuts; the last shards may be shorter
+        shard_group = self._part.shard_group
+        rows_per_shard = math.ceil(len(whole) / shard_group.size)  # as FSDP cuts; the last shards may be shorter
         entries_per_shard = rows_per_shard * whole.shape[1:].numel()
-        start = site.rank * entries_per_shard
+        start = shard_group.rank * entries_per_shard
         own = []
-        for piece in pieces:
-            own.append(piece[:, max(start, 0) : max(start + entries_per_shard, 0)])
-            start -= piece.shape[1]  # now it counts from the next piece's first column
+        for shard in shards:
+            own.append(shard[:, max(start, 0) : max(start + entries_per_shard, 0)])
+            start -= shard.shape[1]  # now it counts from the next shard's first column
         return torch.cat(own, dim=1)

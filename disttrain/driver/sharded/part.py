@@ -1,8 +1,8 @@
-"""The parameters that one process of a sharded site owns. Together, the parts give a strategy the view of a whole model.
+"""The parameters that one process of a shard group owns. Together, the parts give a strategy the view of a whole model.
 
-A *site* is the processes that share one copy of the model. FSDP gives each some rows of every parameter, but a strategy may need
-whole matrices. So each parameter has a *shard owner* (`division.py`), which copies it into its flat vector. A *fragment* is a
-part of the model that the strategy exchanges at once, and a *unit* is one parameter's place in a vector.
+A *shard group* is the processes that share one copy of the model. FSDP gives each some rows of every parameter, but a strategy
+may need whole matrices. So each parameter has a *shard owner* (`division.py`), which copies it into its flat vector. A *fragment*
+is a part of the model that the strategy exchanges at once, and a *unit* is one parameter's place in a vector.
 
 The strategy calls this class as ``world.part``, for whatever concerns the whole model, such as a norm or a sample.
 """
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.parameters import Fragment, Layout, Unit, alignment_of, lay_out
+from disttrain.core.parameters import Fragment, Layout, ParameterSlice, alignment_of, lay_out
 from disttrain.core.products import lengths
 from disttrain.core.wrapping import replaced
 from disttrain.driver.sharded.division import Division
@@ -29,49 +29,49 @@ from disttrain.strategies.needs import SHARDED, refuse_unmet
 from disttrain.strategies.roles import DelegatesGradients, Shards, round_engine_of
 from disttrain.worlds.messages import length_of
 from disttrain.worlds.model_part import Deltas, ModelPart
+from disttrain.worlds.shard_group import ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 from disttrain.worlds.shards import Cut
-from disttrain.worlds.site_group import ShardGroup
-from disttrain.worlds.site_world import SiteWorld
 
 
 class ShardedPart(ModelPart):
     """Divides a sharded ``module`` among the processes, by the fragments of a strategy. Raises a ValueError if it cannot.
 
-    Most methods run collectives inside the site. So all processes must make the same calls, from the loop's thread.
+    Most methods run collectives inside the shard group. So all processes must make the same calls, from the loop's thread.
 
     Attributes:
         x: ``[1, d]``, a copy of the parameters that this process owns, as of their last :meth:`read`.
     """
 
-    def __init__(self, module: nn.Module, config: StrategyConfig, site: ShardGroup) -> None:
-        self.site = site
-        self.model = ShardedModel(module, site)
+    def __init__(self, module: nn.Module, config: StrategyConfig, shard_group: ShardGroup) -> None:
+        self.shard_group = shard_group
+        self.model = ShardedModel(module, shard_group)
         alignment = alignment_of(self.model.like.dtype)
         layout = lay_out(list(self.model.trained.items()), alignment)
         strategy = round_engine_of(config.build())  # only to learn its fragments
         # For any other strategy than LocalUpdates, the whole model is one fragment.
         fragments = strategy.divide(layout) if isinstance(strategy, LocalUpdates) else fragments_of(layout, 1, 1)
-        self.division = Division(layout, fragments, site.size, alignment)
-        self.x = self.model.like.new_zeros(1, self.division.entries_at(site.rank))
-        self.layout = self.division.layout_at(site.rank)
+        self.division = Division(layout, fragments, shard_group.size, alignment)
+        self.x = self.model.like.new_zeros(1, self.division.entries_at(shard_group.rank))
+        self.layout = self.division.layout_at(shard_group.rank)
         self._is_live = False
         self.read()
 
-    def show_to(self, world: SiteWorld) -> None:
+    def show_to(self, world: ShardedWorld) -> None:
         """Makes this object ``world.part``.
 
-        ``world.peers`` is a direct link to the same rank in the other sites. Without it, the site's first process joins all
-        processes' messages into one, for which the world needs the division.
+        ``world.peers`` is a direct link to the same rank in the other shard groups. Without it, the shard group's first process
+        joins all processes' messages into one, for which the world needs the division.
         """
         self.is_joined = world.peers is None
         world.divide(self, self.division.whole, self.division.kept)
 
     def read(self, fragment: int | None = None) -> None:
         """Copies one fragment, or all, from FSDP's shards into ``x``. :meth:`write` copies it back."""
-        self.model.read(self.division.pieces_of(fragment), self.x)
+        self.model.read(self.division.slices_of(fragment), self.x)
 
     def write(self, fragment: int | None = None) -> None:
-        self.model.write(self.division.pieces_of(fragment), self.x)
+        self.model.write(self.division.slices_of(fragment), self.x)
 
     @contextmanager
     def live(self, fragment: Fragment | None = None) -> Iterator[None]:
@@ -84,7 +84,7 @@ class ShardedPart(ModelPart):
             self.read(number)
             version = self.x._version
             yield
-            if self.site.any(self.x._version != version):
+            if self.shard_group.any(self.x._version != version):
                 self.write(number)
 
     def whole(self, layout: Layout) -> Layout:
@@ -93,7 +93,7 @@ class ShardedPart(ModelPart):
 
     def of(self, fragments: list[Fragment]) -> list[Fragment]:
         """Returns this process's part of each of the strategy's ``fragments``, which the constructor has divided already."""
-        return self.division.kept[self.site.rank]
+        return self.division.kept[self.shard_group.rank]
 
     def norms(self, **vectors: Tensor) -> dict[str, float]:
         """Returns no norms for the strategy's metrics, because each would take a collective."""
@@ -101,16 +101,16 @@ class ShardedPart(ModelPart):
 
     def length(self, fragment: Fragment, vector: Tensor) -> Tensor:
         """Returns the norm ``[1, 1]`` of a fragment's ``vector`` over all processes, bitwise as without sharding."""
-        own = {unit.name: lengths(unit.flat(vector)) for unit in fragment.layout.units}
+        own = {param.name: lengths(param.flat(vector)) for param in fragment.layout.params}
         zero = vector.new_zeros(1, 1)
         whole = self.division.whole[fragment.number].layout
         # Only one process has each parameter, so the sum adds only zeros to its norm, and rounds nothing.
-        norms = self.site.sum(torch.cat([own.get(unit.name, zero) for unit in whole.units], dim=1))
+        norms = self.shard_group.sum(torch.cat([own.get(param.name, zero) for param in whole.params], dim=1))
         return lengths(norms)
 
     def measure(self, number: int, vector: Tensor) -> tuple[float, int]:
         """Returns the norm of ``vector`` over all processes, and the size of the whole fragment with this ``number``."""
-        squares = self.site.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
+        squares = self.shard_group.sum(torch.tensor(length_of(vector), dtype=torch.float64, device="cpu").square())
         return math.sqrt(squares), self.division.whole[number].layout.d
 
     def to_momentum_owners(
@@ -122,76 +122,76 @@ class ShardedPart(ModelPart):
         this process owns. ``owners`` has the receiving ranks, and ``names`` all parameters to move. Returns the deltas that this
         process has received.
         """
-        pieces = {piece.in_model.name: piece for piece in self.division.pieces_of(fragment.number)}
+        slices = {owned_slice.in_model.name: owned_slice for owned_slice in self.division.slices_of(fragment.number)}
         empty = self.x.new_empty(0, dtype=torch.promote_types(self.x.dtype, torch.float32))
-        if self.site.size == 1:
+        if self.shard_group.size == 1:
             return deltas
         cuts = []
         receivers = []
         parts = []
         arriving = []  # the parameters whose deltas this process receives
         for parameter, name in names.items():
-            piece = pieces[name]
+            owned_slice = slices[name]
             # The two deltas are stacked, and sent as a sharded tensor of which the shard owner has all and the others nothing.
-            sizes = tuple(2 if rank == piece.shard_owner else 0 for rank in range(self.site.size))
-            cut = Cut((2, *piece.in_model.shape), axis=0, sizes=sizes)
+            sizes = tuple(2 if rank == owned_slice.shard_owner else 0 for rank in range(self.shard_group.size))
+            cut = Cut((2, *owned_slice.in_model.shape), axis=0, sizes=sizes)
             for receiver in sorted(set(owners.get(parameter, ()))):
                 both = [delta.to(empty) for delta in deltas.get(parameter, ())]
-                parts.append(torch.stack(both) if both else empty.view(cut.shape_at(self.site.rank)))
+                parts.append(torch.stack(both) if both else empty.view(cut.shape_at(self.shard_group.rank)))
                 cuts.append(cut)
                 receivers.append(receiver)
-                if receiver == self.site.rank:
+                if receiver == self.shard_group.rank:
                     arriving.append(parameter)
         wholes = self.model.holders.collect(cuts, receivers, parts) if cuts else []
         return {parameter: (own, mean) for parameter, (own, mean) in zip(arriving, wholes, strict=True)}
 
     # --- samples -----------------------------------------------------------------------------------------------------
 
-    def sample(self, fragment: Fragment, vector: Tensor, places: Callable[[int], slice]) -> Tensor:
-        """Returns entries of the whole fragment's vector. ``places`` gets that vector's size, and chooses them."""
-        here = {unit.name: unit.flat(vector[0]) for unit in fragment.layout.units}
+    def sample(self, fragment: Fragment, vector: Tensor, indices: Callable[[int], slice]) -> Tensor:
+        """Returns entries of the whole fragment's vector. ``indices`` gets that vector's size, and chooses them."""
+        here = {param.name: param.flat(vector[0]) for param in fragment.layout.params}
         whole = self.division.whole[fragment.number].layout
-        kept = ((unit, here[unit.name]) for unit in whole.units if unit.name in here)
-        return self._sample(kept, range(whole.d)[places(whole.d)], vector.dtype)[None]
+        kept = ((param, here[param.name]) for param in whole.params if param.name in here)
+        return self._sample(kept, range(whole.d)[indices(whole.d)], vector.dtype)[None]
 
-    def entries(self, vector: Tensor, places: slice) -> Tensor:
-        """Returns the entries at ``places`` of the whole model's vector. ``vector [1, d]`` is this process's part of it."""
-        pieces = self.division.pieces_of(shard_owner=self.site.rank)
-        kept = ((piece.in_model, piece.at_owner.flat(vector[0])) for piece in pieces)
-        return self._sample(kept, range(self.division.layout.d)[places], vector.dtype)
+    def entries(self, vector: Tensor, indices: slice) -> Tensor:
+        """Returns the entries at ``indices`` of the whole model's vector. ``vector [1, d]`` is this process's part of it."""
+        slices = self.division.slices_of(shard_owner=self.shard_group.rank)
+        kept = ((owned_slice.in_model, owned_slice.at_owner.flat(vector[0])) for owned_slice in slices)
+        return self._sample(kept, range(self.division.layout.d)[indices], vector.dtype)
 
-    def _sample(self, kept: Iterable[tuple[Unit, Tensor]], places: range, dtype: torch.dtype) -> Tensor:
-        """Returns the entries at ``places`` of a vector that is divided among the processes.
+    def _sample(self, kept: Iterable[tuple[ParameterSlice, Tensor]], indices: range, dtype: torch.dtype) -> Tensor:
+        """Returns the entries at ``indices`` of a vector that is divided among the processes.
 
-        ``kept`` has each owned parameter's unit in that vector, and its values. Each process fills in its own entries and leaves
-        zeros elsewhere, so the sum over the site has all.
+        ``kept`` has each owned parameter's slice of that vector, and its values. Each process fills in its own entries and leaves
+        zeros elsewhere, so the sum over the shard group has all.
         """
-        sample = self.x.new_zeros(len(places), dtype=dtype)
-        for unit, values in kept:
-            first = max(0, -((places.start - unit.offset) // places.step))  # the number of places before this parameter
-            if first < len(places):
-                found = values[places[first] - unit.offset :: places.step][: len(places) - first]
+        sample = self.x.new_zeros(len(indices), dtype=dtype)
+        for param, values in kept:
+            first = max(0, -((indices.start - param.offset) // indices.step))  # the number of indices before this parameter
+            if first < len(indices):
+                found = values[indices[first] - param.offset :: indices.step][: len(indices) - first]
                 sample[first : first + len(found)] = found.to(sample.device)
-        return self.site.sum(sample.cpu())
+        return self.shard_group.sum(sample.cpu())
 
 
-def part_for(module: nn.Module, config: StrategyConfig, site: ShardGroup, has_peers: bool) -> ShardedPart | OwnShards:
+def part_for(module: nn.Module, config: StrategyConfig, shard_group: ShardGroup, has_peers: bool) -> ShardedPart | OwnShards:
     """Returns the part on which this process runs a strategy. Raises a ValueError if the two do not fit the module."""
     refuse_unmet(config.needs(), SHARDED)
     if has_peers and isinstance(config, GradientConfig):
-        return OwnShards(module, site)
-    return ShardedPart(module, config, site)
+        return OwnShards(module, shard_group)
+    return ShardedPart(module, config, shard_group)
 
 
 def begin_on_a_part(
-    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int = 0
+    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: ShardedWorld, seed: int = 0
 ) -> OwnShards | None:
     """Begins a strategy in this process. Returns the shards whose gradients go straight to its peers; None if none do."""
     part.show_to(world)
     strategy.context.parameters_outside_vector = part.model.trained
     strategy.context.weights_have_16_bits = part.x.element_size() == 2
     if isinstance(strategy, DelegatesGradients) and world.peers is not None:
-        shards = OwnShards(module, world.site, part.model)
+        shards = OwnShards(module, world.shard_group, part.model)
         strategy.shards = Shards(shards.x, shards.layout, world.with_part(shards))
     strategy.begin(part.x, part.layout, world_for(strategy, world), seed)
     return own_shards_of(strategy, part)

@@ -1,10 +1,10 @@
 """Proves at the start of a run that our route gives the gradients that FSDP's own all-reduce would.
 
 A route takes the place of a collective whose meaning depends on the program's settings, and on torch's version. We may not know
-all of these. So in the first pass, this file notes how FSDP calls its function ``foreach_reduce`` for each block, and keeps a
-small piece of a real gradient. Before the first update, it calls that function twice more with the piece, on a stand-in for the
-parameter: once with FSDP's own all-reduce, and once as in the run, followed by the route's uncompressed mean.
-`../routes/proofs.py` makes the piece, and compares the results.
+all of these. So in the first pass, this file notes how FSDP calls its function ``foreach_reduce`` for each sharded module, and
+keeps a small sample of a real gradient. Before the first update, it calls that function twice more with the sample, on a stand-in
+for the parameter: once with FSDP's own all-reduce, and once as in the run, followed by the route's uncompressed mean.
+`../routes/proofs.py` makes the sample, and compares the results.
 """
 
 import copy
@@ -22,15 +22,15 @@ from torch import Tensor
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.driver.routes.proofs import difference_of, marked_piece, sample_of
+from disttrain.driver.routes.proofs import difference_of, marked_sample, sample_of
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
 
 FSDP = "torch.distributed.fsdp._fully_shard"
 DIFFERS = (
-    "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {block}: {what}. No weight has been "
-    "changed. Remove what the program changes in FSDP's reduction, or take the strategy ddp, and please report this with your "
-    "version of torch, {version}"
+    "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {module_name}: {what}. No weight "
+    "has been changed. Remove what the program changes in FSDP's reduction, or take the strategy ddp, and please report "
+    "this with your version of torch, {version}"
 )
 UNKNOWN = (
     "FSDP reduces gradients in a way that disttrain does not know, so it cannot prove that its exchange gives the same: take the "
@@ -56,7 +56,7 @@ class _Call(NamedTuple):
 
 
 class ReductionProof:
-    """Watches the reductions of the ``switch``'s blocks until :meth:`run` has passed, or ``undo`` is closed.
+    """Watches the reductions of the ``switch``'s FSDP modules until :meth:`run` has passed, or ``undo`` is closed.
 
     It counts its few bytes into ``traffic``. It calls none of the program's hooks and collectives, and changes no state.
     """
@@ -115,22 +115,24 @@ class ReductionProof:
             raise UserError(UNKNOWN.format(version=torch.__version__))
         calls = self._common_calls()
         for call in calls:
-            piece = self._piece(call.entries)
-            ours = self._reduced(call, piece, by_fsdp=False)
+            sample = self._sample(call.entries)
+            ours = self._reduced(call, sample, by_fsdp=False)
             average_(ours)
-            theirs = self._reduced(call, piece if weight is None else piece * float(weight), by_fsdp=True)
-            rounding = max(torch.finfo(dtype).eps for dtype in (piece.dtype, ours.dtype, call.group._reduce_dtype or piece.dtype))
+            theirs = self._reduced(call, sample if weight is None else sample * float(weight), by_fsdp=True)
+            rounding = max(
+                torch.finfo(dtype).eps for dtype in (sample.dtype, ours.dtype, call.group._reduce_dtype or sample.dtype)
+            )
             what = self._first_of_all(difference_of(ours, theirs, rounding, self._shards))
             if what:
-                block = call.group._module_fqn or "the model"
-                raise UserError(DIFFERS.format(block=block, what=what, version=torch.__version__))
+                module_name = call.group._module_fqn or "the model"
+                raise UserError(DIFFERS.format(module_name=module_name, what=what, version=torch.__version__))
         if calls:
             self.has_passed = True
             self._calls.clear()
             self._watching.close()
 
     def _common_calls(self) -> list[_Call]:
-        """Returns a call for each combination of settings, of the blocks that all hosts have reduced."""
+        """Returns a call for each combination of settings, of the FSDP modules that all hosts have reduced."""
         flags = []
         seen = []
         for number in range(len(self.switch.groups)):
@@ -163,26 +165,26 @@ class ReductionProof:
         differs = self._largest(torch.tensor([bool(difference)], dtype=torch.int32, device=self._device)).item()
         return difference or ("another process has found a difference in its shard" if differs else "")
 
-    def _piece(self, entries: Tensor) -> Tensor:
+    def _sample(self, entries: Tensor) -> Tensor:
         mesh = self.switch.mesh
         host, shard = mesh.get_coordinate()
-        return marked_piece(entries, self._shards, host * self._shards + shard, mesh.size())
+        return marked_sample(entries, self._shards, host * self._shards + shard, mesh.size())
 
-    def _reduced(self, call: _Call, piece: Tensor, by_fsdp: bool) -> Tensor:
-        """Returns this process's shard of what FSDP makes of ``piece``: with its own all-reduce, or as in the run."""
+    def _reduced(self, call: _Call, sample: Tensor, by_fsdp: bool) -> Tensor:
+        """Returns this process's shard of what FSDP makes of ``sample``: with its own all-reduce, or as in the run."""
 
         def own(argument: Any) -> Any:
             if by_fsdp and argument is self.switch.alone:
                 return self.switch.replicas_of(call.group)
             return None if by_fsdp and argument is call.hook else argument
 
-        parameter = _stand_in(call.group.fsdp_params[0], piece.shape[1])
+        parameter = _stand_in(call.group.fsdp_params[0], sample.shape[1])
         options = {name: own(value) for name, value in call.options.items()}
-        in_flight = call.function([parameter], [piece.clone()], *map(own, call.arguments), **options)
+        in_flight = call.function([parameter], [sample.clone()], *map(own, call.arguments), **options)
         call.group.device_handle.synchronize()  # FSDP works on streams of its own
         del in_flight
         if by_fsdp:
-            self._count(piece[0].nbytes)
+            self._count(sample[0].nbytes)
         reduced: Tensor = parameter.sharded_param.grad
         return reduced.flatten()
 

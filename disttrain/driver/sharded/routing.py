@@ -1,8 +1,9 @@
-"""Chooses the route by which a sharded site's gradients reach the other sites.
+"""Chooses the route by which a shard group's gradients reach the other shard groups.
 
-A *site* is the processes that share one copy of the model under FSDP, usually a host. If all sites have equally many processes, a
-process's *peers* are those with its rank in the other sites. It then sends them the gradients of its own shards, during backward
-or a step late. Otherwise the site's first process *relays* all gradients, in the step. Under rounds, no gradients are sent.
+A *shard group* is the processes that share one copy of the model under FSDP, usually a host. If all shard groups have equally
+many processes, a process's *peers* are those with its rank in the other shard groups. It then sends them the gradients of its own
+shards, during backward or a step late. Otherwise the shard group's first process *relays* all gradients, in the step. Under
+rounds, no gradients are sent.
 """
 
 from contextlib import ExitStack
@@ -26,8 +27,8 @@ from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import DDP
 from disttrain.strategies.roles import DelegatesGradients, delays_gradients
 from disttrain.worlds.messages import Floats, Message
+from disttrain.worlds.sharded_world import ShardedWorld
 from disttrain.worlds.shards import own_gradient
-from disttrain.worlds.site_world import SiteWorld
 
 RELAY = "all gradients pass the memory of this host's first process, which is as slow as a link of about 1 Gbit/s"
 RELAYED_BETWEEN_HOSTS = (
@@ -37,11 +38,11 @@ RELAYED_TO_A_HUB = f"note: the run is elastic, so {RELAY}. On a faster link, sta
 
 
 def route_for_shards(
-    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, undo: ExitStack
+    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: ShardedWorld, undo: ExitStack
 ) -> GradientRoute:
     """Returns the route for a strategy that has begun on ``part``. Its hooks stay until ``undo`` is closed.
 
-    On a hybrid mesh, this turns FSDP's all-reduce between the sites off. All processes must call it.
+    On a hybrid mesh, this turns FSDP's all-reduce between the shard groups off. All processes must call it.
     """
     mesh = part.model.holders.mesh
     switch = None
@@ -63,10 +64,10 @@ def route_for_shards(
         if not delays_gradients(receiver):
             return FSDPRoute(module, receiver, shards, proof, undo)
         trials = TrialStepsOfShards(module, receiver, shards.model, undo)
-        # A pass's progress shows in each block's forward, and in one gradient of each block.
-        last_in_block = {block: shards.model.trained[name] for name, block in shards.blocks.items()}
+        # A pass's progress shows in each FSDP module's forward, and in one of its gradients.
+        last_in_module = {fsdp_module: shards.model.trained[name] for name, fsdp_module in shards.fsdp_modules.items()}
         in_step = ShardsInTheStep(receiver, shards, proof)
-        return DelayedRoute(strategy, in_step, trials, list(last_in_block), list(last_in_block.values()), undo)
+        return DelayedRoute(strategy, in_step, trials, list(last_in_module), list(last_in_module.values()), undo)
 
     if isinstance(strategy, DelegatesGradients):
         return ChosenRoute(GradientRoute(), lambda: strategy.delegate if strategy.gradients_due else None, route_to, undo)
@@ -75,8 +76,10 @@ def route_for_shards(
     return route_to(strategy, undo)
 
 
-def _relayed_route(module: nn.Module, strategy: Strategy, part: ShardedPart, world: SiteWorld, undo: ExitStack) -> GradientRoute:
-    if world.peers is None and world.site.size > 1 and world.has_others:
+def _relayed_route(
+    module: nn.Module, strategy: Strategy, part: ShardedPart, world: ShardedWorld, undo: ExitStack
+) -> GradientRoute:
+    if world.peers is None and world.shard_group.size > 1 and world.has_others:
         strategy.context.notify(RELAYED_TO_A_HUB if world.elastic else RELAYED_BETWEEN_HOSTS)
     in_step = _RelayedRoute(strategy, part)
     if not delays_gradients(strategy):
@@ -86,7 +89,7 @@ def _relayed_route(module: nn.Module, strategy: Strategy, part: ShardedPart, wor
 
 
 class _RelayedRoute(StepRoute):
-    """Moves the gradients, which FSDP has averaged inside the site, to their shard owners for the exchange, and back.
+    """Moves the gradients, which FSDP has averaged inside the shard group, to their shard owners for the exchange, and back.
 
     In each step, the base class calls ``_read``, ``_reduce_`` and ``_write`` with a flat vector of the owned gradients.
     """
@@ -109,7 +112,7 @@ class _RelayedRoute(StepRoute):
         return {name: own_gradient(parameter) for name, parameter in self._parameters.items()}
 
     def _read(self, vector: Tensor) -> None:
-        self._part.model.read(self._part.division.pieces, vector, self._gradient_shards())
+        self._part.model.read(self._part.division.slices, vector, self._gradient_shards())
 
     def _write(self, vector: Tensor) -> None:
-        self._part.model.write(self._part.division.pieces, vector, self._gradient_shards())
+        self._part.model.write(self._part.division.slices, vector, self._gradient_shards())

@@ -8,8 +8,8 @@ A loop may accumulate gradients without marking its last pass. Then the first pa
 follows on any host, all hosts exchange again in that step. From then on, they exchange only in ``optimizer.step()``. Without
 a driver there is no step, and every pass that FSDP reduces is sent.
 
-A process's *peers* have the same shards as it has, and a *block* is a module that FSDP reduces as one. `routing.py` installs
-these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction`` for each
+A process's *peers* have the same shards as it has, and a *FSDP module* is a module that FSDP reduces as one. `routing.py`
+installs these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction`` for each
 parameter, and ``_end_backward``. Then the optimizer's hook calls ``_exchange``.
 """
 
@@ -138,8 +138,8 @@ class FSDPRoute(ShardsInTheStep):
         self._has_sent_too_early = False  # backward then sends no more; it is equal on all hosts
         # strategy.gradients is the lane of a strategy with its own reduction. It is None if the plain mean will do.
         self._lane = strategy.gradients or strategy.world.lane("gradients", in_step=True)
-        self._order = part.layout.units[::-1]  # backward's usual order; it is fixed, because all hosts must send alike
-        self._calls = Counter[nn.Module]()  # each block's forward passes since the last backward
+        self._order = part.layout.params[::-1]  # backward's usual order; it is fixed, because all hosts must send alike
+        self._calls = Counter[nn.Module]()  # each FSDP module's forward passes since the last backward
         self._reductions = Counter[str]()  # of each parameter, in this backward pass
         self._sending: _Sending | None = None
         self._in_backward = False
@@ -149,11 +149,11 @@ class FSDPRoute(ShardsInTheStep):
         self._was_sent = False  # whether this step's gradients were exchanged
         self._has_unsent = False  # whether FSDP has reduced any gradient since the last exchange
         self._missing_here: list[str] = []  # the parameters that had no gradient in this host before the exchange
-        blocks = sharded_parts(module)
-        inner = {child for block in blocks for child in sharded_parts(block)[1:]}
-        self._roots = [block for block in blocks if block not in inner]
-        for block in blocks:
-            handle = block.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward)))
+        fsdp_modules = sharded_parts(module)
+        inner = {child for fsdp_module in fsdp_modules for child in sharded_parts(fsdp_module)[1:]}
+        self._roots = [fsdp_module for fsdp_module in fsdp_modules if fsdp_module not in inner]
+        for fsdp_module in fsdp_modules:
+            handle = fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward)))
             undo.callback(handle.remove)
         for root in self._roots:
             handle = root.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)))
@@ -183,18 +183,19 @@ class FSDPRoute(ShardsInTheStep):
 
     # --- forward and backward ----------------------------------------------------------------------------------------
 
-    def _before_forward(self, block: nn.Module, _: Any) -> None:
-        """Counts a block's forward passes, because FSDP reduces it once for each.
+    def _before_forward(self, fsdp_module: nn.Module, _: Any) -> None:
+        """Counts an FSDP module's forward passes, because FSDP reduces it once for each.
 
-        Reentrant checkpointing runs a block under ``no_grad``. That pass counts too, if the model was called with gradients.
+        Reentrant checkpointing runs an FSDP module under ``no_grad``. That pass counts too, if the model was called with
+        gradients.
         """
         refuse_graph_capture()
         is_recomputing = torch._C._current_graph_task_id() >= 0  # checkpointing repeats forward passes inside backward
-        if block in self._roots and not is_recomputing:
+        if fsdp_module in self._roots and not is_recomputing:
             self._in_backward = False
             self._has_grad = torch.is_grad_enabled()
         if not self._in_backward and (self._has_grad or torch.is_grad_enabled()):
-            self._calls[block] += 1
+            self._calls[fsdp_module] += 1
 
     def _after_forward(self, root: nn.Module, _: Any, output: Any) -> None:
         for leaf in tree_leaves(output):
@@ -250,12 +251,12 @@ class FSDPRoute(ShardsInTheStep):
         return 1 if self._loop is None else self._loop.passes
 
     def _is_next_complete(self, sending: _Sending) -> bool:
-        """Returns whether a gradient is left to send, and FSDP has reduced it once for each forward pass of its block."""
+        """Returns whether a gradient is left to send, and FSDP has reduced it once for each forward pass of its module."""
         num_sent = len(sending.gradients)
         if num_sent == len(self._order):
             return False
         name = self._order[num_sent].name
-        num_calls = self._calls[self._part.blocks[name]]
+        num_calls = self._calls[self._part.fsdp_modules[name]]
         return num_calls > 0 and self._reductions[name] >= num_calls
 
     @torch.no_grad()
@@ -291,10 +292,10 @@ class FSDPRoute(ShardsInTheStep):
         return _Sending(self._new_jobs(self._lane, passes))
 
     def _send_the_next(self, sending: _Sending) -> None:
-        unit = self._order[len(sending.gradients)]
-        is_plain_mean = self._strategy.gradients is None  # GradientJobs takes the plain mean of gradients whose unit is None
-        sending.jobs.add([None if is_plain_mean else unit], [self._own_gradient(unit.name)])
-        sending.gradients[unit.name] = self._parameters[unit.name].grad
+        param = self._order[len(sending.gradients)]
+        is_plain_mean = self._strategy.gradients is None  # GradientJobs takes the plain mean of gradients whose param is None
+        sending.jobs.add([None if is_plain_mean else param], [self._own_gradient(param.name)])
+        sending.gradients[param.name] = self._parameters[param.name].grad
 
     def _finish(self, sending: _Sending) -> None:
         """Sends the remaining gradients, and waits until all means are in place."""

@@ -1,13 +1,15 @@
 """Splits a strategy's state by parameter, so that checkpoints and snapshots do not depend on which process owns which.
 
-The processes that share one copy of the model are a *site*, and the first is its *leader*. Each has the strategy's state only for
-the parameters of which it is the *shard owner* (`division.py`). A state is a tensor ``[1, width]``, such as an outer momentum. A
-*piece* is one parameter's columns in it, and a *fragment* is a part of the model that the strategy exchanges at once.
+The processes that share one copy of the model are a *shard group*, and the first is its *leader*. Each has the strategy's state
+only for the parameters of which it is the *shard owner* (`division.py`). A state is a tensor ``[1, width]``, such as an outer
+momentum. A *parameter state* is one parameter's columns in it, and a *fragment* is a part of the model that the strategy
+exchanges at once.
 
-Checkpoints save each process's pieces by name. For a hub's snapshot, the leader gathers them into the states of a whole model.
+Checkpoints save each process's states parameter by parameter. For a hub's snapshot, the leader gathers them into the states of a
+whole model.
 
-A state's columns are laid out as the strategy's vector, unless the strategy describes them by ``Blocks``. The state is then a
-series of *blocks*, each with the columns of one fragment; these are not FSDP's blocks. A *packed* block has no padding.
+A state's columns are laid out as the strategy's vector, unless the strategy describes them by ``StateLayout``. The state is then
+a series of *blocks*, each with the columns of one fragment; these are not FSDP's blocks. A *packed* block has no padding.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,12 +22,12 @@ from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.core.parameters import Fragment
 from disttrain.driver.sharded.division import Division
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import Blocks, HasBlocks
+from disttrain.strategies.roles import HasStateLayouts, StateLayout
 from disttrain.worlds.model_part import FILLER
-from disttrain.worlds.site_group import ShardGroup
+from disttrain.worlds.shard_group import ShardGroup
 
 States = Mapping[str, Tensor]
-Pieces = Mapping[str, Sequence[Tensor]]
+SavedStates = Mapping[str, Sequence[Tensor]]
 """What the processes of a worker have saved under each name, in their order."""
 SPREAD_SERVER_ERROR = f"{SERVER_ERROR}_spread"
 """The name under which `own_shards.py` saves a *server error*: what a host has lost by compressing its slice of a mean gradient.
@@ -34,12 +36,12 @@ SPREAD_SERVER_ERROR = f"{SERVER_ERROR}_spread"
 """
 
 
-def piece_name(kind: str, parameter: str, fragment: int = 0) -> str:
+def state_name(kind: str, parameter: str, fragment: int = 0) -> str:
     return f"{kind} of {parameter} in fragment {fragment}"
 
 
-class Place(NamedTuple):
-    """Identifies a piece within a state, alike in all processes.
+class StateKey(NamedTuple):
+    """Identifies a parameter's columns in a state, alike in all processes.
 
     A state may have several blocks of one fragment, as gossip's pending results do. ``repeat`` numbers them from 0.
     """
@@ -49,95 +51,95 @@ class Place(NamedTuple):
     repeat: int
 
 
-def columns(fragments: Sequence[Fragment], blocks: Blocks | None) -> tuple[dict[Place, slice], int]:
-    """Returns each parameter's columns in a state, and its width. Without ``blocks``, the state is laid out as the vector."""
-    if blocks is None:
-        units = [(unit, fragment.number) for fragment in fragments for unit in fragment.units]
-        places = {Place(unit.name, number, 0): slice(unit.offset, unit.offset + unit.numel) for unit, number in units}
-        return places, sum(fragment.layout.d for fragment in fragments)
-    places = {}
+def columns(fragments: Sequence[Fragment], state_layout: StateLayout | None) -> tuple[dict[StateKey, slice], int]:
+    """Returns each parameter's columns in a state, and its width. Without a layout, the state is laid out as the vector."""
+    if state_layout is None:
+        params = [(param, fragment.number) for fragment in fragments for param in fragment.params]
+        by_key = {StateKey(param.name, number, 0): slice(param.offset, param.offset + param.numel) for param, number in params}
+        return by_key, sum(fragment.layout.d for fragment in fragments)
+    by_key = {}
     width = 0
-    for position, number in enumerate(blocks.fragments):
+    for position, number in enumerate(state_layout.fragments):
         layout = fragments[number].layout
         start = width
-        repeat = blocks.fragments[:position].count(number)
-        for unit in layout.units:
-            first = width if blocks.is_packed else start + unit.offset
-            width = first + blocks.size_of(unit)
-            places[Place(unit.name, number, repeat)] = slice(first, width)
-        if not blocks.is_packed:  # the padding after the fragment's last parameter counts too
+        repeat = state_layout.fragments[:position].count(number)
+        for param in layout.params:
+            first = width if state_layout.is_packed else start + param.offset
+            width = first + state_layout.size_of(param)
+            by_key[StateKey(param.name, number, repeat)] = slice(first, width)
+        if not state_layout.is_packed:  # the padding after the fragment's last parameter counts too
             width = start + layout.d
-    return places, width
+    return by_key, width
 
 
 class DividedState:
     """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*.
 
-    All processes of the ``site`` must build it, and call :meth:`gather` and :meth:`own_part`, together.
+    All processes of the ``shard_group`` must build it, and call :meth:`gather` and :meth:`own_part`, together.
 
     The strategy has its states by name: in ``shared`` those that are equal on all workers, and in ``local`` this worker's own.
     ``division.whole`` lists the model's fragments, and ``division.kept[rank]`` a process's part of each.
     """
 
-    def __init__(self, strategy: Strategy, division: Division, site: ShardGroup) -> None:
+    def __init__(self, strategy: Strategy, division: Division, shard_group: ShardGroup) -> None:
         self._strategy = strategy
         self._division = division
-        self._site = site
+        self._shard_group = shard_group
         states = strategy.shared | strategy.local
         # In one process, a small state may be as wide as the vector by chance. So it must be that wide in all processes.
-        self._never_divided = {name for name, state in states.items() if site.any(not self._is_like_x(state))}
+        self._never_divided = {name for name, state in states.items() if shard_group.any(not self._is_like_x(state))}
 
     def _is_like_x(self, state: Tensor) -> bool:
         return state.is_floating_point() and state.shape[1:] == self._strategy.x.shape[1:]
 
-    def _divided(self, states: States) -> dict[str, Blocks | None]:
+    def _divided(self, states: States) -> dict[str, StateLayout | None]:
         """Returns the layout of each divided state. None stands for the layout of the strategy's vector ``x``."""
-        blocks = self._strategy.blocks if isinstance(self._strategy, HasBlocks) else {}
+        state_layouts = self._strategy.state_layouts if isinstance(self._strategy, HasStateLayouts) else {}
         like_x = {name: None for name, state in states.items() if name not in self._never_divided and self._is_like_x(state)}
-        return like_x | {name: blocks[name] for name in states if name in blocks}
+        return like_x | {name: state_layouts[name] for name in states if name in state_layouts}
 
     def small(self, states: States) -> dict[str, Tensor]:
         divided = self._divided(states)
         return {name: state for name, state in states.items() if name not in divided and state.numel()}
 
-    def pieces(self) -> dict[str, Tensor]:
+    def parameter_states(self) -> dict[str, Tensor]:
         """Returns views of the divided states, for each parameter that this process owns.
 
         Their names are the same in any division.
         """
-        return self.pieces_of(self._strategy.shared | self._strategy.local)
+        return self.by_parameter(self._strategy.shared | self._strategy.local)
 
-    def pieces_of(self, states: States) -> dict[str, Tensor]:
-        pieces = {}
-        for name, blocks in self._divided(states).items():
-            kind = name if blocks is None else name.partition(".")[0]  # drops a suffix such as ".2", the fragment's number
-            own_columns, _ = columns(self._division.kept[self._site.rank], blocks)
-            for (parameter, fragment, repeat), place in own_columns.items():
+    def by_parameter(self, states: States) -> dict[str, Tensor]:
+        parameter_states = {}
+        for name, state_layout in self._divided(states).items():
+            kind = name if state_layout is None else name.partition(".")[0]  # drops a suffix such as ".2", the fragment's number
+            own_columns, _ = columns(self._division.kept[self._shard_group.rank], state_layout)
+            for (parameter, fragment, repeat), span in own_columns.items():
                 if parameter != FILLER:  # the dummy of a process that owns nothing of this fragment
                     numbered_kind = f"{kind} {repeat}" if repeat else kind
-                    pieces[piece_name(numbered_kind, parameter, fragment)] = states[name][:, place]
-        return pieces
+                    parameter_states[state_name(numbered_kind, parameter, fragment)] = states[name][:, span]
+        return parameter_states
 
-    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
-        """Returns the ``saved`` values of this process's pieces. A piece that was saved shard by shard is concatenated."""
-        found = {name: saved[name] for name in self.pieces() if name in saved}
+    def own_parameter_states(self, saved: SavedStates) -> dict[str, Tensor]:
+        """Returns the ``saved`` values of this process's states. A state that was saved shard by shard is concatenated."""
+        found = {name: saved[name] for name in self.parameter_states() if name in saved}
         return {name: shards[0] if len(shards) == 1 else torch.cat(list(shards), dim=1) for name, shards in found.items()}
 
-    def take_pieces(self, pieces: States) -> None:
-        """Does nothing, because these :meth:`pieces` are views of the states."""
+    def restore_parameter_states(self, parameter_states: States) -> None:
+        """Does nothing, because these :meth:`parameter_states` are views of the states."""
 
-    def server_errors(self, saved: Pieces) -> dict[str, Tensor]:
+    def server_errors(self, saved: SavedStates) -> dict[str, Tensor]:
         """Returns the spread server errors of this process's parameters; empty unless `own_shards.py` has ``saved`` them."""
-        names = {unit.name: piece_name(SPREAD_SERVER_ERROR, unit.name) for unit in self._strategy.layout.units}
-        return {name: torch.cat(list(saved[piece]), dim=1) for name, piece in names.items() if piece in saved}
+        names = {param.name: state_name(SPREAD_SERVER_ERROR, param.name) for param in self._strategy.layout.params}
+        return {name: torch.cat(list(saved[key]), dim=1) for name, key in names.items() if key in saved}
 
     # --- the states of a whole model, which only the leader has ------------------------------------------------------
 
     def outline(self, states: States) -> dict[str, Tensor]:
         """Returns tensors with the shapes that ``states`` have for a whole model. The divided ones have no memory."""
         outlines = dict(states)
-        for name, blocks in self._divided(states).items():
-            _, width = columns(self._division.whole, blocks)
+        for name, state_layout in self._divided(states).items():
+            _, width = columns(self._division.whole, state_layout)
             outlines[name] = states[name].new_empty(1, width, device="meta")
         return outlines
 
@@ -146,48 +148,48 @@ class DividedState:
 
         Only the leader's result is valid.
         """
-        site = self._site
+        shard_group = self._shard_group
         wholes = dict(states)
-        for name, blocks in self._divided(states).items():
-            if site.is_leader:
-                _, width = columns(self._division.whole, blocks)
+        for name, state_layout in self._divided(states).items():
+            if shard_group.is_leader:
+                _, width = columns(self._division.whole, state_layout)
                 wholes[name] = states[name].new_zeros(1, width, device="cpu")
-            for shard_owner, at_owner, in_whole in self._moves(blocks):
-                if not site.is_leader:
-                    site.send(states[name][:, at_owner], 0)
-                elif shard_owner == site.rank:
+            for shard_owner, at_owner, in_whole in self._moves(state_layout):
+                if not shard_group.is_leader:
+                    shard_group.send(states[name][:, at_owner], 0)
+                elif shard_owner == shard_group.rank:
                     wholes[name][:, in_whole] = states[name][:, at_owner]
                 else:
-                    wholes[name][:, in_whole] = site.receive(shard_owner)
+                    wholes[name][:, in_whole] = shard_group.receive(shard_owner)
         return wholes
 
     def own_part(self, states: States, wholes: States) -> dict[str, Tensor]:
         """Returns this process's values for ``states``, in the host's memory. They are its parts of the leader's ``wholes``."""
-        site = self._site
+        shard_group = self._shard_group
         own = {name: state.to("cpu", copy=True) for name, state in states.items()}
         small = self.small(states)
-        own |= site.from_leader(lambda: {name: wholes[name] for name in small})
-        for name, blocks in self._divided(states).items():
-            for shard_owner, at_owner, in_whole in self._moves(blocks):
-                values = wholes[name][:, in_whole] if site.is_leader else site.receive(0)
-                if shard_owner == site.rank:
+        own |= shard_group.from_leader(lambda: {name: wholes[name] for name in small})
+        for name, state_layout in self._divided(states).items():
+            for shard_owner, at_owner, in_whole in self._moves(state_layout):
+                values = wholes[name][:, in_whole] if shard_group.is_leader else shard_group.receive(0)
+                if shard_owner == shard_group.rank:
                     own[name][:, at_owner] = values
                 else:
-                    site.send(values, shard_owner)
+                    shard_group.send(values, shard_owner)
         return own
 
-    def _moves(self, blocks: Blocks | None) -> list[tuple[int, slice, slice]]:
-        """Returns for each piece its shard owner, its columns in that process's state, and its columns in the whole state.
+    def _moves(self, state_layout: StateLayout | None) -> list[tuple[int, slice, slice]]:
+        """Returns for each parameter its shard owner, its columns in that process's state, and its columns in the whole state.
 
-        The leader gets all pieces, and any other process only its own. The order is the same, so sends and receives match.
+        The leader gets all parameters, and any other process only its own. The order is the same, so sends and receives match.
         """
-        site = self._site
-        whole_columns, _ = columns(self._division.whole, blocks)
-        shard_owners = range(site.size) if site.is_leader else [site.rank]
+        shard_group = self._shard_group
+        whole_columns, _ = columns(self._division.whole, state_layout)
+        shard_owners = range(shard_group.size) if shard_group.is_leader else [shard_group.rank]
         moves = []
         for shard_owner in shard_owners:
-            owners_columns, _ = columns(self._division.kept[shard_owner], blocks)
-            for place, at_owner in owners_columns.items():
-                if place.parameter != FILLER:
-                    moves.append((shard_owner, at_owner, whole_columns[place]))
+            owners_columns, _ = columns(self._division.kept[shard_owner], state_layout)
+            for key, at_owner in owners_columns.items():
+                if key.parameter != FILLER:
+                    moves.append((shard_owner, at_owner, whole_columns[key]))
         return moves

@@ -30,7 +30,7 @@ class TrialStepsOfShards(TrialSteps):
 
 
 class ShardedTrialSteps(TrialStepsOfShards):
-    """Serves a strategy that has whole parameters at their shard owners. All processes of the site must make the same calls.
+    """Serves a strategy that has whole parameters at their shard owners. All processes must make the same calls.
 
     The strategy's tensor for the trial step, ``_late.trial``, is laid out by shard owners. But the step is added to shards, so
     this class keeps it in ``_own_steps``. The model's ``read`` copies from shards to owners, and ``write`` copies back.
@@ -48,16 +48,16 @@ class ShardedTrialSteps(TrialStepsOfShards):
         return self._own_steps
 
     def _own_gradients(self) -> Named:
-        """Fetches this site's gradients from the shard owners, whose ``trial`` holds them during the optimizer's step."""
+        """Fetches this shard group's gradients from the shard owners, whose ``trial`` holds them during the optimizer's step."""
         shards = self._like_the_shards(self._late.trial.dtype)
-        self._part.model.write(self._part.division.pieces, self._late.trial, shards)
+        self._part.model.write(self._part.division.slices, self._late.trial, shards)
         return shards
 
     def settle(self) -> None:
         """Moves the trial step into the strategy's state, for a checkpoint."""
-        self._part.model.read(self._part.division.pieces, self._late.trial, self._own_steps)
+        self._part.model.read(self._part.division.slices, self._late.trial, self._own_steps)
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Also takes the trial step from the strategy's state."""
         super().restore(saved)
-        self._part.model.write(self._part.division.pieces, self._late.trial, self._own_steps)
+        self._part.model.write(self._part.division.slices, self._late.trial, self._own_steps)

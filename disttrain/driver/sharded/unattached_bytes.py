@@ -1,4 +1,4 @@
-"""Estimates what FSDP2 would send between hosts by itself, from the blocks that it gathers and reduces under a strategy.
+"""Estimates what FSDP2 would send between hosts by itself, from the modules that it gathers and reduces under a strategy.
 
 On a hybrid mesh of its own, the program would all-reduce its gradients between the replicas. If disttrain has replaced a mesh of
 all processes, every gather and every reduction would cross the hosts. The estimate supposes rings, which leave each host once.

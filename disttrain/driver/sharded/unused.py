@@ -1,4 +1,4 @@
-"""Lets the processes of a sharded module use different parameters of a block, such as experts.
+"""Lets the processes of a sharded module use different parameters of an FSDP module, such as experts.
 
 FSDP's reductions match only if each process sends zeros for what it has not used. A parameter that nobody has used would then get
 a gradient of zero, and momentum and weight decay would move it on. So a backward pass that reduces ends with an all-reduce of one
@@ -113,7 +113,7 @@ class _Uses:
     def before_forward(self, parameters: list[_Parameter], *_: Any) -> None:
         for parameter in parameters:
             parameter.watch(self._after_reduction)
-            if not self._reduced:  # otherwise backward is computing the block again
+            if not self._reduced:  # otherwise backward is computing the FSDP module again
                 parameter.note_gradient()
 
     def _after_reduction(self, parameter: _Parameter) -> None:
@@ -125,7 +125,7 @@ class _Uses:
 
     def _end_pass(self) -> None:
         """Drops the gradients that no process has used. It is queued once for each parameter, and the first call does all."""
-        reduced = list(dict.fromkeys(self._reduced))  # a block may be called twice
+        reduced = list(dict.fromkeys(self._reduced))  # an FSDP module may be called twice
         self._reduced.clear()
         if reduced:
             for parameter, is_used in zip(reduced, self._used_anywhere(reduced), strict=True):
@@ -134,10 +134,10 @@ class _Uses:
     def _used_anywhere(self, parameters: list[_Parameter]) -> list[bool]:
         """Returns for each parameter whether any process has used it. A process that has used all does not wait for its GPU."""
         flags = torch.ones(len(parameters), dtype=torch.uint8, device=self._device)
-        unused = {place: parameter.sharded.grad for place, parameter in enumerate(parameters) if not parameter.is_used}
-        for place, gradient in unused.items():
+        unused = {index: parameter.sharded.grad for index, parameter in enumerate(parameters) if not parameter.is_used}
+        for index, gradient in unused.items():
             # A gradient that is not zero counts as a use too: a fused kernel may have written it without autograd's hooks.
-            flags[place] = gradient is not None and shard_of(gradient).any()
+            flags[index] = gradient is not None and shard_of(gradient).any()
         if self._group in COUNTED:
             COUNTED[self._group].add(flags.nbytes, all_reduce_wire_bytes(flags.nbytes, self._group.size()))
         dist.all_reduce(flags, dist.ReduceOp.MAX, group=self._group)

@@ -1,10 +1,10 @@
 """The weights of a worker whose model is sharded. By itself, this class serves a run that has no other worker.
 
-The worker's processes are its *site*. The first is the *leader*, and the others are *followers*. `site_weights.py` has the
-subclass that exchanges with other sites. It also fills in the last four methods, which `training/checkpoint/shards.py` calls.
-They are empty here, because a strategy that exchanges nothing has no state.
+The worker's processes are its *shard group*. The first is the *leader*, and the others are *followers*. `exchanged_weights.py`
+has the subclass that exchanges with other shard groups. It also fills in the last four methods, which
+`training/checkpoint/shards.py` calls. They are empty here, because a strategy that exchanges nothing has no state.
 
-A *piece* is one parameter's part of a strategy's state, such as its outer momentum: see `state.py`.
+A *parameter state* is one parameter's part of a strategy's state, such as its outer momentum: see `state.py`.
 """
 
 import logging
@@ -23,39 +23,39 @@ from disttrain.core.parameters import lay_out
 from disttrain.driver.model_state.buffers import merge_buffers
 from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS, ModelWeights, Take
 from disttrain.driver.sharded.model import ShardedModel
-from disttrain.driver.sharded.state import Pieces
+from disttrain.driver.sharded.state import SavedStates
 from disttrain.strategies.base import Strategy, buffer_policy
-from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER
+from disttrain.worlds.sharded_world import ShardedWorld
 from disttrain.worlds.torch_world import TorchWorld
 
-NO_MORE_SHARDS = "sharded sites cannot train more parameters later: let all require gradients at the start"
+NO_MORE_SHARDS = "sharded workers cannot train more parameters later: let all require gradients at the start"
 SECONDS_TO_END = 10.0
 """The timeout for the last messages between the processes. A thread that gloo wakes while Python ends would abort its process."""
 
 
 class ShardedWeights(ModelWeights):
-    """The parameters of a ``model`` that is sharded over the processes of a site. FSDP averages their gradients itself.
+    """The parameters of a ``model`` that is sharded over the processes of a shard group. FSDP averages their gradients itself.
 
     Followers log only errors, because they would repeat the leader.
     """
 
     is_whole = False
 
-    def __init__(self, module: nn.Module, strategy: Strategy, model: ShardedModel, world: SiteWorld) -> None:
+    def __init__(self, module: nn.Module, strategy: Strategy, model: ShardedModel, world: ShardedWorld) -> None:
         super().__init__(module, strategy)
         self.model = model
         self.parameters = model.trained
-        self.site = world.site
+        self.shard_group = world.shard_group
         self.undo.callback(world.await_jobs, SECONDS_TO_END)
-        if not world.site.is_leader:
+        if not world.shard_group.is_leader:
             logger.addFilter(_is_an_error)
             self.undo.callback(logger.removeFilter, _is_an_error)
 
     @classmethod
-    def alone(cls, module: nn.Module, strategy: Strategy, world: SiteWorld) -> Self:
+    def alone(cls, module: nn.Module, strategy: Strategy, world: ShardedWorld) -> Self:
         """Begins a strategy that has nothing to exchange. It gets an empty vector, with the shards' dtype and device."""
-        model = ShardedModel(module, world.site, may_offload=True)
+        model = ShardedModel(module, world.shard_group, may_offload=True)
         strategy.begin(model.like.view(1, 0), lay_out(list(model.trained.items())), world)
         return cls(module, strategy, model, world)
 
@@ -66,20 +66,20 @@ class ShardedWeights(ModelWeights):
 
     @property
     def data_part(self) -> tuple[int, int]:
-        """The rank and the number of all processes, because each process of a site reads its own data."""
+        """The rank and the number of all processes, because each process of a shard group reads its own data."""
         return dist.get_rank(), dist.get_world_size()
 
     @property
     def keeps_own_buffers(self) -> bool:
-        """FSDP does not broadcast buffers even inside a site."""
-        return self.site.size > 1 or super().keeps_own_buffers
+        """FSDP does not broadcast buffers even inside a shard group."""
+        return self.shard_group.size > 1 or super().keeps_own_buffers
 
     def reshard(self) -> None:
         self.model.reshard()
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
         own = nn.utils.get_total_norm([shard_of(gradient) for gradient in gradients])
-        return self.site.sum(own.to("cpu", torch.float64).square()).sqrt()
+        return self.shard_group.sum(own.to("cpu", torch.float64).square()).sqrt()
 
     def widen_if_needed(self, step: int) -> bool:
         """Refuses parameters that were unfrozen or added. Only an unsharded model's vector can grow."""
@@ -98,10 +98,10 @@ class ShardedWeights(ModelWeights):
 
     @cached_property
     def _inside(self) -> TorchWorld:
-        return TorchWorld(self.site.group, WAIT_FOR_THE_LEADER)
+        return TorchWorld(self.shard_group.group, WAIT_FOR_THE_LEADER)
 
     def merge_buffers(self, may_average: bool = True) -> None:
-        """Merges the buffers inside each site, then between the sites' first processes, which pass the result on."""
+        """Merges the buffers inside each shard group, then between the groups' first processes, which pass the result on."""
         average = may_average and buffer_policy(self.strategy) == "average"
         buffers = dict(self.module.named_buffers())
         if average:
@@ -129,22 +129,22 @@ class ShardedWeights(ModelWeights):
             states[number] = states[number] | {key: as_shard(states[number][key], like[key]) for key in keys}
         optimizer.load_state_dict({"state": states, "param_groups": saved["param_groups"]})
 
-    def pieces(self, with_local: bool = True) -> dict[str, Tensor]:
-        """Returns this process's pieces by name; without ``with_local``, only those that are equal on all workers.
+    def parameter_states(self, with_local: bool = True) -> dict[str, Tensor]:
+        """Returns this process's states by kind and parameter; without ``with_local``, only those equal on all workers.
 
         A checkpoint saves these tensors, and restores them by copying into them.
         """
         return {}
 
-    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
-        """Returns the values for :meth:`pieces` from those that any number of processes have ``saved``."""
+    def own_parameter_states(self, saved: SavedStates) -> dict[str, Tensor]:
+        """Returns the values for :meth:`parameter_states` from those that any number of processes have ``saved``."""
         return {}
 
-    def take_pieces(self, restored: dict[str, Tensor], saved: Pieces) -> None:
-        """Stores the ``restored`` :meth:`pieces`, which may be copies, and then the ``saved`` server errors."""
+    def restore_parameter_states(self, restored: dict[str, Tensor], saved: SavedStates) -> None:
+        """Stores the ``restored`` :meth:`parameter_states`, which may be copies, and then the ``saved`` server errors."""
 
     def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
-        """Returns the states that are not split into pieces, such as counters. They are equal in all processes of the site."""
+        """Returns the states that are not split by parameters, such as counters. They are equal in the whole shard group."""
         return {}
 
 

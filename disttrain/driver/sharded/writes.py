@@ -12,17 +12,17 @@ from torch import Tensor, nn
 
 from disttrain.core.dtensors import reshard
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.model_state.loading import SAMPLED, Overwrites, Written, sampled_places
+from disttrain.driver.model_state.loading import SAMPLED, Overwrites, Written, sampled_indices
 from disttrain.driver.model_state.state_dicts import keep_writes, preserving_state_dicts
 from disttrain.worlds.world import CPU
 
 SAME_START = (
-    "Sharded sites do not send each other whole models: set one seed before the model is made, or load the same weights. "
+    "Sharded workers do not send each other whole models: set one seed before the model is made, or load the same weights. "
     "To resume after attach(), call exchange.load_state_dict() in every process"
 )
 NOT_ALIKE = (
-    "the script has overwritten weights after the last step, and not alike in all sites, so that counts as progress. "
-    "To keep such weights, write them in all sites, or after finish()"
+    "the script has overwritten weights after the last step, and not alike in all workers, so that counts as progress. "
+    "To keep such weights, write them in all workers, or after finish()"
 )
 
 
@@ -38,8 +38,8 @@ class ShardWrites:
         self._shards = shards
         self.was_loaded = False
         # The indices of the shards that are large enough to sample, and the positions of the SAMPLED entries in each.
-        self._sampled_shards, places = sampled_places([shard.numel() for shard in shards()])
-        self._places = places.to(shards()[0].device).unbind()
+        self._sampled_shards, indices = sampled_indices([shard.numel() for shard in shards()])
+        self._indices = indices.to(shards()[0].device).unbind()
         self._overwrites = Overwrites(self._sample)
         self._stashed: list[Tensor] = []
         hook = UncopiedHook(lambda *_: setattr(self, "was_loaded", True))
@@ -47,7 +47,7 @@ class ShardWrites:
 
     def _sample(self) -> Tensor:
         shards = self._shards()
-        rows = [_sample_of(shards[number], places) for number, places in zip(self._sampled_shards, self._places, strict=True)]
+        rows = [_sample_of(shards[number], indices) for number, indices in zip(self._sampled_shards, self._indices, strict=True)]
         return torch.stack(rows) if rows else shards[0].new_zeros(0, SAMPLED)
 
     def before_step(self, memory: int) -> None:
@@ -116,8 +116,8 @@ class ShardWrites:
             shard.copy_(new)
 
 
-def _sample_of(shard: Tensor, places: Tensor) -> Tensor:
+def _sample_of(shard: Tensor, indices: Tensor) -> Tensor:
     """Returns evenly spaced entries. Most are a view, because a launch for each of thousands of shards would be slow."""
     if shard.numel() < SAMPLED or not shard.is_contiguous():
-        return shard.reshape(-1)[places]
+        return shard.reshape(-1)[indices]
     return shard.as_strided((SAMPLED,), (shard.numel() // SAMPLED,))

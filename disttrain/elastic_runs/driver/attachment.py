@@ -16,9 +16,9 @@ from disttrain.elastic_runs.driver.status import PiggybackedStatus
 from disttrain.elastic_runs.driver.ticks import Ticks
 from disttrain.elastic_runs.driver.weights import ElasticWeights
 from disttrain.elastic_runs.worlds.elastic_world import hub_of
-from disttrain.elastic_runs.worlds.gathering_world import sampled_places
+from disttrain.elastic_runs.worlds.gathering_world import sampled_indices
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class ElasticAttachment(Attachment):
@@ -100,7 +100,7 @@ class ElasticAttachment(Attachment):
         anchor = self.anchor
         if anchor is None:
             return None
-        return self.weights.entries(anchor, sampled_places(self.whole_layout.d, self.balancer.tick))
+        return self.weights.entries(anchor, sampled_indices(self.whole_layout.d, self.balancer.tick))
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
@@ -120,7 +120,7 @@ class ElasticAttachment(Attachment):
 
 
 def attach_to_shards(
-    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int
+    module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: ShardedWorld, seed: int
 ) -> ElasticAttachment:
     """Begins ``strategy`` in one process of a sharded site. All of its processes must call it."""
     weights = ElasticSiteWeights(module, strategy, part, world, seed)

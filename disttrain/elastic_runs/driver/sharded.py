@@ -12,18 +12,18 @@ import torch
 from torch import Tensor
 
 from disttrain.core.log import logger
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.driver.model_state.constraints import means_of, written_by_anybody
 from disttrain.driver.model_state.copies import averages_of, merge_common
 from disttrain.driver.model_state.weights import ModelWeights, Take
-from disttrain.driver.sharded.site_weights import SiteWeights
+from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.stepping import SPOILED_WEIGHT
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.world import Lane, World
 
 
-class ElasticSiteWeights(SiteWeights):
+class ElasticSiteWeights(ExchangedWeights):
     """A sharded site whose leader exchanges through a hub. All of its processes must make the same calls."""
 
     _ends_as_a_script = False
@@ -33,7 +33,7 @@ class ElasticSiteWeights(SiteWeights):
         norm = super().norm(gradients)
         if not math.isfinite(norm):  # all processes are here, so this collective is safe
             are_small = all((shard.abs() < SPOILED_WEIGHT).all() for shard in self.model.shards)
-            self._is_spoiled = self.site.any(not are_small)
+            self._is_spoiled = self.shard_group.any(not are_small)
         return norm
 
     def are_spoiled(self) -> bool:
@@ -60,17 +60,17 @@ class ElasticSiteWeights(SiteWeights):
             self.merge_copies(self.world)
 
     def _merge_with_what_scripts_have_written(self, lane: Lane, merge: Callable[[], None]) -> None:
-        units = self._owned_part.division.layout.units
-        written = written_by_anybody(lane, units, torch.zeros(len(units), dtype=torch.bool, device="cpu"))
+        params = self._owned_part.division.layout.params
+        written = written_by_anybody(lane, params, torch.zeros(len(params), dtype=torch.bool, device="cpu"))
         held = self._joined(written)
         merge()
-        for unit, mean in means_of(written, lane, held, self._joined(written)) if written else ():
-            self.model.overwrite(unit.name, mean)
+        for param, mean in means_of(written, lane, held, self._joined(written)) if written else ():
+            self.model.overwrite(param.name, mean)
 
-    def _joined(self, units: list[Unit]) -> Tensor:
-        """Returns the whole parameters of ``units``, concatenated: ``[1, entries]``."""
+    def _joined(self, params: list[ParameterSlice]) -> Tensor:
+        """Returns the whole parameters of ``params``, concatenated: ``[1, entries]``."""
         whole = self.model.one_by_one(self.model.trained)
-        return torch.cat([self.model.like, *(whole[unit.name].flatten() for unit in units)])[None]
+        return torch.cat([self.model.like, *(whole[param.name].flatten() for param in params)])[None]
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Makes the exchanges that the sites with whole models make. Inside the site, only buffers can differ."""
@@ -93,13 +93,13 @@ class ElasticSiteWeights(SiteWeights):
         digest = hashlib.sha256(b"x")
         layout = self._owned_part.division.layout
         whole = self.model.one_by_one(self.model.trained)
-        for unit, end in zip(layout.units, [*(unit.offset for unit in layout.units[1:]), layout.d], strict=True):
-            digest.update(whole[unit.name].cpu().reshape(-1).view(torch.uint8).numpy().data)
-            digest.update(bytes((end - unit.offset - unit.numel) * self.strategy.x.element_size()))
+        for param, end in zip(layout.params, [*(param.offset for param in layout.params[1:]), layout.d], strict=True):
+            digest.update(whole[param.name].cpu().reshape(-1).view(torch.uint8).numpy().data)
+            digest.update(bytes((end - param.offset - param.numel) * self.strategy.x.element_size()))
         return digest.hexdigest()
 
-    def entries(self, vector: Tensor, places: slice) -> Tensor:
-        return self._owned_part.entries(vector, places)
+    def entries(self, vector: Tensor, indices: slice) -> Tensor:
+        return self._owned_part.entries(vector, indices)
 
     def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return self._divided_state.outline(states)

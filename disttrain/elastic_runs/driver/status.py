@@ -39,7 +39,7 @@ class PiggybackedStatus(StatusExchange):
 
     def __init__(self, strategy: Strategy, balancer: Balancer, world: ElasticWorld | None) -> None:
         super().__init__(strategy, balancer)
-        self._site = strategy.world.site
+        self._shard_group = strategy.world.shard_group
         if world is not None:
             self._world, self._log = world, world.log
         self.rates: tuple[float, ...] | None = None
@@ -79,7 +79,7 @@ class PiggybackedStatus(StatusExchange):
 
         ``stop`` is ignored: the member polls for it, since it may come while this worker waits.
         """
-        if self._site.is_leader:
+        if self._shard_group.is_leader:
             self._log.note_progress()
         if finished:
             self.wish = "finish"
@@ -87,7 +87,7 @@ class PiggybackedStatus(StatusExchange):
 
     def receive_due_rounds(self) -> None:
         """Gives the balancer the efforts that are due at this tick. All processes of a sharded worker must call it."""
-        for efforts in self._site.from_leader(self._due_efforts):
+        for efforts in self._shard_group.from_leader(self._due_efforts):
             self._balancer.receive_efforts({worker: Effort(*each) for worker, each in efforts.items()})
 
     def _due_efforts(self) -> list[dict[int, Effort]]:
@@ -105,7 +105,7 @@ class PiggybackedStatus(StatusExchange):
             sent = (each.progress.rates for each in self._log.last.contributions if each.progress.rates)
             return None if self._log.is_cut_off else next(sent, None)
 
-        return self._site.from_leader(of_the_record)
+        return self._shard_group.from_leader(of_the_record)
 
     def end_at(self, step: int, is_early: bool) -> None:
         """Notes the agreed last step of workers that train on while rounds are late. Other workers end at the last tick."""
@@ -128,7 +128,7 @@ class PiggybackedStatus(StatusExchange):
 
     @property
     def metrics(self) -> dict[str, float]:
-        if not self._site.is_leader:
+        if not self._shard_group.is_leader:
             return {}
         last = self._log.last
         self._metrics |= {} if last.loss is None else {"mean_loss": last.loss}

@@ -86,8 +86,8 @@ class Ticks:
         self._backlog = strategy.backlog
         self._balancer = balancer
         self._status = status
-        self._from_leader = world.site.from_leader
-        self._is_leader = world.site.is_leader
+        self._from_leader = world.shard_group.from_leader
+        self._is_leader = world.shard_group.is_leader
         self._traffic = world.traffic
         self._rounds = world.lane("deltas")
         hub = hub_of(world)

@@ -53,8 +53,8 @@ class ElasticWeights(WeightsInVector):
     def sha256_of_the_vector(self) -> str:
         return sha256_of({"x": self.strategy.x})
 
-    def entries(self, vector: Tensor, places: slice) -> Tensor:
-        return vector[0, places].clone()
+    def entries(self, vector: Tensor, indices: slice) -> Tensor:
+        return vector[0, indices].clone()
 
     def outline(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns tensors with the shapes that some of the strategy's ``states`` have for the whole model."""

@@ -36,8 +36,8 @@ from disttrain.strategies.rounds import InRounds
 from disttrain.worlds.by_value import has_same_frozen_weights
 from disttrain.worlds.packing import pack
 from disttrain.worlds.process.differences import refuse_differences
-from disttrain.worlds.site_group import Value
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import Value
+from disttrain.worlds.sharded_world import ShardedWorld
 
 OTHER_RUN = "the run has another model or strategy: {name} is {there} there, and {here} here"
 
@@ -65,13 +65,13 @@ class ElasticWorker:
         self._extras: Extras | None = None
         if self._world.is_private:
             _refuse_what_needs_more_than_means(self._strategy)
-            if self._world.site.is_leader and (note := note_on_private_statistics(attached.module)):
+            if self._world.shard_group.is_leader and (note := note_on_private_statistics(attached.module)):
                 logger.warning(note)
         if trains_on(self._strategy):
             attached.ticks = Ticks(self._strategy, attached.balancer, self.status, self._world)
         hub = hub_of(self._world)
         self.member = None if hub is None else ElasticMember(attached, hub, self.recovery)
-        if hub is None and isinstance(self._world, SiteWorld):
+        if hub is None and isinstance(self._world, ShardedWorld):
             self._world.on_start = attached.sample_of_the_anchor
 
     def ask(self, question: Callable[[ElasticMember], Value]) -> Value:
@@ -81,7 +81,7 @@ class ElasticWorker:
             assert self.member is not None
             return question(self.member)
 
-        return self._world.site.from_leader(in_the_leader)
+        return self._world.shard_group.from_leader(in_the_leader)
 
     @property
     def step(self) -> int:
@@ -114,7 +114,7 @@ class ElasticWorker:
         self._note_members()
 
     def _note_members(self) -> None:
-        if isinstance(self._world, SiteWorld):
+        if isinstance(self._world, ShardedWorld):
             self._world.note_members()
 
     def _offer_the_first_state(self) -> None:
@@ -131,12 +131,12 @@ class ElasticWorker:
 
     def _model_metadata(self) -> dict[str, str]:
         layout, world = self.attached.whole_layout, self._world
-        shapes = hashlib.sha256(" ".join(f"{unit.name} {list(unit.shape)}" for unit in layout.units).encode()).hexdigest()
+        shapes = hashlib.sha256(" ".join(f"{param.name} {list(param.shape)}" for param in layout.params).encode()).hexdigest()
         frozen = sha256_of_values(self.attached.weights.frozen())
         first = world.exchange_metadata({"frozen": frozen})[0]["frozen"]
         frozen = first if has_same_frozen_weights(self.attached.weights.frozen(), world) else frozen
         return {
-            "the trained parameters": f"{len(layout.units)} with {layout.numel:,} entries, hash {shapes[:8]}",
+            "the trained parameters": f"{len(layout.params)} with {layout.numel:,} entries, hash {shapes[:8]}",
             "the frozen weights": f"hash {frozen[:16]}",
         }
 
@@ -179,7 +179,7 @@ class ElasticWorker:
         """Uploads the trained weights for the owner of a private run, if this is the site that has served longest."""
         if not self.ask(lambda member: not member.log.is_cut_off and member.log.last.members[:1] == (member.log.worker,)):
             return
-        names = {unit.name for unit in self.attached.whole_layout.units}
+        names = {param.name for param in self.attached.whole_layout.params}
         self.attached.weights.reshard()
         parameters = self.attached.module.named_parameters()
         tensors = {name: gathered(each.detach()).to("cpu", copy=True).contiguous() for name, each in parameters if name in names}
@@ -219,7 +219,7 @@ class ElasticWorker:
 
     def _packed_state(self) -> bytes:
         """Returns a snapshot of this worker's state; empty in a follower."""
-        attached, is_leader = self.attached, self._world.site.is_leader
+        attached, is_leader = self.attached, self._world.shard_group.is_leader
         with attached.weights.live():
             self._settle()
             snapshot = {
@@ -237,7 +237,7 @@ class ElasticWorker:
 
     def _load(self) -> None:
         """Downloads a snapshot in the leader, and restores it in all processes. Restores nothing if this worker is cut off."""
-        attached, site = self.attached, self._world.site
+        attached, shard_group = self.attached, self._world.shard_group
         with attached.weights.live():
             self._settle()
         live, buffers, tick, step = self._states(), self._buffers(), attached.balancer.tick, self.step
@@ -268,7 +268,7 @@ class ElasticWorker:
 
         attached.take(restore)
         if self._has_the_optimizer:
-            load_whole_state(attached.optimizer, lambda number: site.from_leader(lambda: large["optimizer"][number]))
+            load_whole_state(attached.optimizer, lambda number: shard_group.from_leader(lambda: large["optimizer"][number]))
         self._go_on_from(received, step)
         self.ask(lambda member: member.note_the_load(tick, step, received["bytes"]))
 

@@ -15,11 +15,11 @@ from disttrain.driver.balance.balancer import Balancer
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment, attach_to_shards
 from disttrain.elastic_runs.sites.repeated_rows import warn_of_repeats
 from disttrain.integrations.beginning import Starter, begin_alone, importance_of
-from disttrain.integrations.fixed_sites import ShardedStarter
 from disttrain.integrations.request import Request
+from disttrain.integrations.shard_groups import ShardedStarter
 from disttrain.strategies import LocalConfig, Strategy
 from disttrain.worlds import TorchWorld
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class SiteStarter(Starter):
@@ -37,7 +37,9 @@ class SiteStarter(Starter):
     def _weigh_workers(self, balancer: Balancer) -> None:
         super()._weigh_workers(balancer)
         request = self.request
-        if self.world.is_private and self.world.site.is_leader and request.samples:  # the balancer knows no other site's size
+        if (
+            self.world.is_private and self.world.shard_group.is_leader and request.samples
+        ):  # the balancer knows no other site's size
             samples_seen = (request.steps or 0) * (request.batch_size or 0)
             warn_of_repeats(samples_seen, request.samples, "add data, or agree on fewer steps")
 
@@ -75,7 +77,7 @@ class ShardedSiteStarter(ShardedStarter, SiteStarter):
     """Starts a strategy at a sharded site."""
 
     def _attach(self, strategy: Strategy, seed: int) -> Attachment:
-        assert isinstance(self.world, SiteWorld)
+        assert isinstance(self.world, ShardedWorld)
         return attach_to_shards(self.model, strategy, self._part, self.world, seed)
 
 

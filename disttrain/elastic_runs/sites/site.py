@@ -39,14 +39,14 @@ from disttrain.elastic_runs.worlds.entering import end_earlier_entry, enter_run
 from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.entering import TOO_LATE
 from disttrain.integrations.beginning import connect
-from disttrain.integrations.fixed_sites import part_of
 from disttrain.integrations.request import Request
+from disttrain.integrations.shard_groups import part_of
 from disttrain.integrations.unwrapping import unwrap
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import counted_steps
 from disttrain.worlds import World
 from disttrain.worlds.same_start import make_equal, sync_initial_state
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class CutOff(RuntimeError):
@@ -181,12 +181,12 @@ class AttachedSite:
                     world.part = self._processes.changes
                 starter = SiteStarter(world, module, request)
             else:
-                starter = ShardedSiteStarter(SiteWorld(part.site, world, device), module, request, part)
+                starter = ShardedSiteStarter(ShardedWorld(part.shard_group, world, device), module, request, part)
             self.account = account_for(starter.start(optimizers), request.strategy.name)
             if not self.is_newcomer:
                 self._announce("has started the run")
 
-        self._processes.shards = None if part is None else part.site
+        self._processes.shards = None if part is None else part.shard_group
         self._in_strategy_processes(begin)
         if self.world is None and part is None:
             self.account = begin_follower(module, optimizers, request)

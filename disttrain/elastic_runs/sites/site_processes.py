@@ -20,7 +20,7 @@ from disttrain.worlds import StackedWorld, TorchWorld, World
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import make_equal
-from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
 
 SENT_ENTRIES = 2**22
 """The number of weights in one broadcast."""

@@ -21,7 +21,7 @@ SAMPLED_ENTRIES = 4096
 """The number of the anchor's entries that workers compare in a round, to detect divergence. Each tick samples other ones."""
 
 
-def sampled_places(entries: int, tick: int) -> slice:
+def sampled_indices(entries: int, tick: int) -> slice:
     """Returns the slice of a vector of ``entries`` that all workers sample at this tick."""
     stride = entries // SAMPLED_ENTRIES + 1
     return slice(zlib.crc32(str(tick).encode()) % stride, None, stride)
@@ -61,7 +61,7 @@ class Participant:
 
     def sample_of_the_anchor(self) -> Tensor | None:
         anchor = self.anchor
-        return None if anchor is None else anchor[0, sampled_places(anchor.shape[1], self.tick)].clone()
+        return None if anchor is None else anchor[0, sampled_indices(anchor.shape[1], self.tick)].clone()
 
     @property
     def is_leaving(self) -> bool:
@@ -127,8 +127,8 @@ class GatheringWorld(TorchWorld):
         def gather(x: Tensor) -> Tensor:
             outcomes.append(outcome := self._meet(self._payload_of(x), message))
             if outcome is not None and message.needs is not None:
-                needed = self._needed_places(message, outcome.contributors)
-                outcome = replace(outcome, payloads=[outcome.payloads[place] for place in needed])
+                needed = self._needed_indices(message, outcome.contributors)
+                outcome = replace(outcome, payloads=[outcome.payloads[index] for index in needed])
             return _rows_of(outcome, x)
 
         rows = self._call("gather", message.payloads(), 0, gather)
@@ -140,7 +140,7 @@ class GatheringWorld(TorchWorld):
         weights = Weights.of(mean.work) if mean.work and mean.effective is None else Weights(senders, effective=mean.effective)
         return Result(rows, True, replace(attendance, weights=weights, coordinator=mean.by, is_robust=mean.is_robust))
 
-    def _needed_places(self, message: Message, contributors: Sequence[int]) -> list[int]:
+    def _needed_indices(self, message: Message, contributors: Sequence[int]) -> list[int]:
         assert message.needs is not None
         return message.needs(contributors, [self._place_among(contributors)])
 
@@ -152,10 +152,10 @@ class GatheringWorld(TorchWorld):
         if outcome is None:
             return Attendance([worker], [0], Weights(1), has_long_delta=update is not None and bool(update.long_rows))
         contributors = outcome.contributors
-        place = self._place_among(contributors)
+        index = self._place_among(contributors)
         refusal = Refusal(outcome.refusal, is_of_all=not contributors) if outcome.refusal else None
         return Attendance(
-            contributors, [place], Weights(len(contributors)), refusal, outcome.has_long_delta, outcome.has_changed_sender
+            contributors, [index], Weights(len(contributors)), refusal, outcome.has_long_delta, outcome.has_changed_sender
         )
 
     def _payload_of(self, x: Tensor) -> memoryview:

@@ -34,11 +34,11 @@ class RecordedWorld(StackedLane):
         fragment, _, update = message.header
         everybody = range(len(message.rows))
         rows = list(everybody if update is None else self._contributors(fragment))
-        places = [rows.index(row) if row in rows else None for row in everybody]
+        indices = [rows.index(row) if row in rows else None for row in everybody]
         has_long_delta = update is not None and any(row in rows for row in update.long_rows)
         has_changed_sender = update is not None and any(row in rows for row in update.changed_rows)
-        attendance = Attendance(rows, places, Weights(len(rows)), None, has_long_delta, has_changed_sender)
-        needed = rows if message.needs is None else [rows[place] for place in message.needs(rows, places)]
+        attendance = Attendance(rows, indices, Weights(len(rows)), None, has_long_delta, has_changed_sender)
+        needed = rows if message.needs is None else [rows[index] for index in message.needs(rows, indices)]
         return self._close(message, self.gather(message.payloads())[0, needed], attendance)
 
     def _close(self, message: Message, payloads: Tensor, attendance: Attendance) -> Result:

@@ -132,7 +132,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
         return outcome
 
     def _needed_workers(self, message: Message, contributors: Sequence[int]) -> list[int]:
-        return [contributors[place] for place in self._needed_places(message, contributors)]
+        return [contributors[index] for index in self._needed_indices(message, contributors)]
 
 
 def _progress_fields(update: Update, fragment: int) -> dict[str, Any]:

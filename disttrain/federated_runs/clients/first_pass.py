@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from disttrain.core.dtensors import shard_of
 from disttrain.federated_runs.clients.checksums import Checksums, TensorMark, is_plain
 from disttrain.federated_runs.clients.site_files import norm_buffers, unsaved_buffers, untrained_tensors
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 
 MOST_COPIED_BYTES = 2**30
 """The host memory for copies of frozen weights during the pass. Nobody knows before it whether they are a teacher or a base."""
@@ -36,7 +36,7 @@ class FirstPass:
 
 
 def try_a_pass(
-    module: nn.Module, make_a_pass: Callable[[], None], checksums: Checksums, group: SiteGroup, carries_all: bool
+    module: nn.Module, make_a_pass: Callable[[], None], checksums: Checksums, group: BaseShardGroup, carries_all: bool
 ) -> FirstPass:
     """Makes a pass, and undoes what it has changed. All processes of the ``group`` must call it.
 
@@ -69,7 +69,7 @@ def try_a_pass(
     return FirstPass(*map(tuple, (buffers, frozen, moving, caches, written, lasting)))
 
 
-def changed_in_any_process(before: Mapping[str, TensorMark], after: Mapping[str, TensorMark], group: SiteGroup) -> list[str]:
+def changed_in_any_process(before: Mapping[str, TensorMark], after: Mapping[str, TensorMark], group: BaseShardGroup) -> list[str]:
     """Returns the names of ``before`` whose marks differ ``after``. A tensor that is gone has not changed."""
     if not before:
         return []
@@ -95,7 +95,7 @@ def _copies(module: nn.Module, names: Collection[str], carries_all: bool) -> dic
 
 
 def _moving_again(
-    module: nn.Module, firsts: Mapping[str, Tensor], make_a_pass: Callable[[], None], checksums: Checksums, group: SiteGroup
+    module: nn.Module, firsts: Mapping[str, Tensor], make_a_pass: Callable[[], None], checksums: Checksums, group: BaseShardGroup
 ) -> list[str]:
     """Returns the non-persistent buffers that a pass changes again if they have their ``firsts`` back.
 

@@ -33,8 +33,8 @@ from disttrain.federated.vector_optimizer import VectorOptimizer
 from disttrain.federated_runs.clients.site_data import PIECE, SiteData
 from disttrain.federated_runs.clients.site_files import vectors_of
 from disttrain.federated_runs.clients.site_state import SiteState
+from disttrain.worlds.shard_group import BaseShardGroup
 from disttrain.worlds.shards import placed_like
-from disttrain.worlds.site_group import SiteGroup
 from disttrain.worlds.world import CPU
 
 Result = TypeVar("Result")
@@ -70,9 +70,11 @@ class SiteModel:
     is_private = False
     """Whether gradients are differentially private. Neither the number of samples nor a loss may then leave the site."""
 
-    def __init__(self, module: nn.Module, data: Sequence[SiteData], config: RunConfig, group: SiteGroup | None = None) -> None:
+    def __init__(
+        self, module: nn.Module, data: Sequence[SiteData], config: RunConfig, group: BaseShardGroup | None = None
+    ) -> None:
         assert config.federated is not None
-        self.module, self.data, self.group, self._section = module, data, group or SiteGroup(), config.federated
+        self.module, self.data, self.group, self._section = module, data, group or BaseShardGroup(), config.federated
         self.on_pass: Callable[[bool], None] = lambda may_end: None
         reshard(module)
         admit(module, keeps_its_memory=True)

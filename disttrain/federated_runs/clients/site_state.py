@@ -27,8 +27,8 @@ from disttrain.federated_runs.clients.site_files import (
     unsaved_buffers,
     untrained_tensors,
 )
+from disttrain.worlds.shard_group import BaseShardGroup
 from disttrain.worlds.shards import placed_like
-from disttrain.worlds.site_group import SiteGroup
 
 NAME_THEM = "name such tensors in the study's federated.moving"
 
@@ -52,7 +52,7 @@ class SiteState:
         self,
         module: nn.Module,
         section: FederatedConfig,
-        group: SiteGroup,
+        group: BaseShardGroup,
         make_a_pass: Callable[[], None],
         *,
         carries_all: bool,

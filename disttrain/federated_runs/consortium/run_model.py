@@ -25,7 +25,7 @@ from disttrain.hub.protocol.connection import Condition
 from disttrain.hub.protocol.pieces import Streams
 from disttrain.simulation.in_process import first_model
 from disttrain.tasks.data.base import ClassificationTask, Task
-from disttrain.worlds.site_group import ShardGroup, SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup, ShardGroup
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def built_by_the_owner(config: RunConfig, task: Task) -> RunModel:
         return RunModel.of_a_config(config, module, layout_of(module, config.federated), task, unit)
 
 
-def built_at_a_site(config: RunConfig, group: SiteGroup, device: torch.device, rounds: int) -> tuple[SiteModel, RunModel]:
+def built_at_a_site(config: RunConfig, group: BaseShardGroup, device: torch.device, rounds: int) -> tuple[SiteModel, RunModel]:
     """Loads the data and the model that a config names. All of the site's processes must call it."""
     config.check_data()
     with users_mistakes():
@@ -100,7 +100,7 @@ def built_at_a_site(config: RunConfig, group: SiteGroup, device: torch.device, r
         return model, RunModel.of_a_config(config, module, model.layout, corpus.task, data.unit)
 
 
-def _sharded(config: RunConfig, task: Task, group: SiteGroup, device: torch.device) -> nn.Module:
+def _sharded(config: RunConfig, task: Task, group: BaseShardGroup, device: torch.device) -> nn.Module:
     def build() -> nn.Module:
         module = config.model.build(task)
         config.freeze(module)
@@ -113,7 +113,7 @@ def _sharded(config: RunConfig, task: Task, group: SiteGroup, device: torch.devi
     return module
 
 
-def sharing_processes(group: SiteGroup) -> ShardGroup:
+def sharing_processes(group: BaseShardGroup) -> ShardGroup:
     if not isinstance(group, ShardGroup):
         raise UserError(
             "training.sharding=fsdp divides the model among a site's processes: start several by torchrun, or remove it"

@@ -35,7 +35,7 @@ from disttrain.hub.store.hub_requests import HAS_REVOKED
 from disttrain.hub.store.joining import JoinLine, open_store
 from disttrain.worlds.process.shutdown import STOPPED, StopRequest
 from disttrain.worlds.process.start import be_deterministic, start_site
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 
 LONGEST_STEM_BYTES = 250
 """A folder's name has at most 255 bytes, and may get a number."""
@@ -55,7 +55,7 @@ class SiteCode:
     """
 
     approve: Callable[[str], None]
-    build: Callable[[RunConfig, SiteGroup, torch.device, int], tuple[SiteModel, RunModel]]
+    build: Callable[[RunConfig, BaseShardGroup, torch.device, int], tuple[SiteModel, RunModel]]
     is_its_own: bool = False
 
 

@@ -47,7 +47,7 @@ from disttrain.recording.run_folder import RunFolder, unused_directory
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import STOP_SIGNALS, STOPPED, StopRequest
 from disttrain.worlds.process.start import start_site
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 
 Model = TypeVar("Model")
 
@@ -154,7 +154,7 @@ class _UsersCode:
         held_out = None if validation is None else Samples.of(validation, f"validation{index}")
         return UserData(self._called, self._loss, Samples.of(data, f"data{index}"), held_out, self._metrics)
 
-    def _prepare(self, config: RunConfig, group: SiteGroup, device: torch.device, data: Sequence[UserData]) -> RunConfig:
+    def _prepare(self, config: RunConfig, group: BaseShardGroup, device: torch.device, data: Sequence[UserData]) -> RunConfig:
         """Freezes, shards and moves the module. Returns the config with the limit that the loaders set for a pass."""
         assert config.federated is not None
         config.freeze(self.module)
@@ -187,7 +187,7 @@ class _UsersCode:
             raise UserError("alone=True needs validation data, and would spend a privacy budget: remove it")
         own = self._site_data(data, validation)
 
-        def build(config: RunConfig, group: SiteGroup, device: torch.device, rounds: int) -> tuple[SiteModel, RunModel]:
+        def build(config: RunConfig, group: BaseShardGroup, device: torch.device, rounds: int) -> tuple[SiteModel, RunModel]:
             if group.any(group.from_leader(lambda: own.size) != own.size):
                 raise UserError("the processes of this site have data of different sizes: give each the site's whole data set")
             with users_mistakes():

@@ -13,10 +13,10 @@ from disttrain.core.errors import UserError, needs_extra
 from disttrain.federated_runs.clients.site_data import SiteData
 from disttrain.federated_runs.clients.site_model import SiteModel
 from disttrain.privacy.guard import Privacy
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 
 
-def _problems(config: RunConfig, group: SiteGroup) -> Iterator[str]:
+def _problems(config: RunConfig, group: BaseShardGroup) -> Iterator[str]:
     section = config.federated
     assert section is not None
     if group.size > 1:
@@ -38,7 +38,7 @@ class PrivateSiteModel(SiteModel):
     is_private = True
 
     def __init__(
-        self, module: nn.Module, data: Sequence[SiteData], config: RunConfig, group: SiteGroup, privacy: Privacy, steps: int
+        self, module: nn.Module, data: Sequence[SiteData], config: RunConfig, group: BaseShardGroup, privacy: Privacy, steps: int
     ) -> None:
         if problem := next(_problems(config, group), ""):
             raise UserError(f"federate(privacy=...): {problem}")

@@ -107,7 +107,7 @@ class Chooser:
         self._estimates.ways = allowed_ways(may_compress and can_compress, may_delay)
         senders = Senders(self._world.size // hosts.group_size, hosts.group_size)
         if self._peers.shards is not None:
-            senders = Senders(self._world.size, shards=self._world.site.size)
+            senders = Senders(self._world.size, shards=self._world.shard_group.size)
         self._estimates.experience.begin(StepModel(self._rounds.whole_layout, self._rounds.x.element_size(), senders))
         crowding = 1.0
         if self._config.link is None and hosts.group_size > 1:  # in a probe, the workers of a host share its link
@@ -297,7 +297,7 @@ class Chooser:
 
     def _have_all_room_for_the_delay(self) -> bool:
         x = self._rounds.x if self._peers.shards is None else self._peers.shards.x
-        is_short = self._world.site.any(not has_room_for_the_delay(x))
+        is_short = self._world.shard_group.any(not has_room_for_the_delay(x))
         return not self._lane.gather(torch.full((len(self._rounds.x), 1), int(is_short), device=CPU)).any()
 
     def _are_optimizers_alike(self) -> bool:
@@ -320,10 +320,10 @@ class Chooser:
     def _probe_the_way_of_gradients(self, enough_bytes: int) -> LinkSpeed | None:
         """Measures the connection that gradients would take; None if that is the one of the rounds, which is probed already."""
         timer = self._context.step_timer
-        site = self._world.site
+        shard_group = self._world.shard_group
         if self._peers.shards is not None:  # all processes of a host send at once
-            own = probe(self._peers.lane, timer, enough_bytes // site.size, self._rounds.x.device)
-            return LinkSpeed(*site.from_leader(lambda: [site.size * own.bytes_per_second, own.latency]))
+            own = probe(self._peers.lane, timer, enough_bytes // shard_group.size, self._rounds.x.device)
+            return LinkSpeed(*shard_group.from_leader(lambda: [shard_group.size * own.bytes_per_second, own.latency]))
         if not self._rounds.x.is_cuda:
             return None
         link = probe(self._world, timer, enough_bytes, self._rounds.x.device)
@@ -435,7 +435,7 @@ class Chooser:
         return reports | self._estimates.state | experience | {"choice": self._choice}
 
     def settle(self) -> None:
-        self._reports.settle(waits=self._rounds.backlog is None, site=self._world.site)
+        self._reports.settle(waits=self._rounds.backlog is None, shard_group=self._world.shard_group)
 
     def finish(self) -> None:
         self._reports.discard()

@@ -14,7 +14,7 @@ from disttrain.compression import CompactEF14
 from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.compression.grouped_mean import Packing, packing_for
 from disttrain.compression.tiles.plan import message_entries, message_sizes
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import delayed
 from disttrain.strategies.auto import gpu_costs
 from disttrain.strategies.auto.timeline import BACKWARD_SHARE, Portion, buckets, portions_of
@@ -104,7 +104,7 @@ def trial_seconds(config: StrategyConfig, layout: Layout, senders: Senders) -> f
     if not (isinstance(config, InGroupsConfig) and config.delay):
         return 0.0
     own = layout.numel / senders.shards
-    return Kernels(TRIAL_LAUNCHES * len(layout.units), TRIAL_BYTES * own).seconds(senders.has_gpus)
+    return Kernels(TRIAL_LAUNCHES * len(layout.params), TRIAL_BYTES * own).seconds(senders.has_gpus)
 
 
 def _kernels(config: StrategyConfig, numel: int, messages: Messages, senders: Senders) -> Kernels:
@@ -134,14 +134,14 @@ def messages_of(config: StrategyConfig, layout: Layout, senders: Senders) -> Mes
         return _messages_of_tiles(layout, senders, has_two_phases)
     is_by_parts = isinstance(config, InGroupsConfig) and senders.parts > 1
     if is_by_parts:
-        together = buckets(layout.units, max(PART_ENTRIES * senders.parts, layout.numel // MESSAGES_BY_PARTS))
+        together = buckets(layout.params, max(PART_ENTRIES * senders.parts, layout.numel // MESSAGES_BY_PARTS))
     elif isinstance(config, LocalUpdatesConfig):
-        together = [list(layout.units)]
+        together = [list(layout.params)]
     elif getattr(config, "delay", 0):
-        together = buckets(layout.units, max(delayed.LEAST_ENTRIES, layout.numel // delayed.PORTIONS_OF_ONE_JOB))
+        together = buckets(layout.params, max(delayed.LEAST_ENTRIES, layout.numel // delayed.PORTIONS_OF_ONE_JOB))
     else:
-        together = buckets(layout.units, layout.numel // MESSAGES_ALONE if isinstance(config, InGroupsConfig) else 0)
-    calls = sum(_calls(units, senders.parts, joins_rows=is_by_parts) for units in together)
+        together = buckets(layout.params, layout.numel // MESSAGES_ALONE if isinstance(config, InGroupsConfig) else 0)
+    calls = sum(_calls(params, senders.parts, joins_rows=is_by_parts) for params in together)
     return Messages(portions_of(together, layout), calls, has_two_phases)
 
 
@@ -155,15 +155,15 @@ def _messages_of_tiles(layout: Layout, senders: Senders, has_two_phases: bool) -
     most = message_entries(own, senders.group_size, senders.number if has_two_phases else 1, is_sharded=senders.shards > 1)
     sizes = message_sizes(own, most)
     shares = [size / sum(sizes) for size in sizes]
-    moments = [bucket.ready for bucket in portions_of(buckets(layout.units), layout)]
+    moments = [bucket.ready for bucket in portions_of(buckets(layout.params), layout)]
     ready = [next((moment for moment in moments if moment >= end), moments[-1]) for end in accumulate(shares)]
     return Messages(tuple(map(Portion, ready, shares)), len(sizes), has_two_phases)
 
 
-def _calls(message: list[Unit], parts: int, joins_rows: bool) -> int:
+def _calls(message: list[ParameterSlice], parts: int, joins_rows: bool) -> int:
     """Counts the coder's calls for a message: one for each shape of matrices, or for each width, and more for large ones."""
     entries = Counter[tuple[int, ...]]()
-    for unit in message:
-        if len(unit.shape) > 1:
-            entries[unit.shape[1:] if joins_rows else unit.shape] += unit.numel
+    for param in message:
+        if len(param.shape) > 1:
+            entries[param.shape[1:] if joins_rows else param.shape] += param.numel
     return max(1, sum(ceil(each / parts / CALL_ENTRIES) for each in entries.values()))

@@ -173,8 +173,8 @@ class LinkLoad(NamedTuple):
         """Counts the bytes for a model of any size, without needing its memory."""
         mean = CompressedMean(ThinLinkConfig(fragments=FRAGMENTS))
         size = 2 if elastic else num_workers  # through a store, a payload is sent once, as if to a single peer
-        parts = [fragment.layout.units for fragment in equal_fragments(layout, FRAGMENTS, SHORTEST_ROUND)]
-        round_bytes = sum(mean.exchange_for(units, size).wire_bytes(units, size) for units in parts)
+        parts = [fragment.layout.params for fragment in equal_fragments(layout, FRAGMENTS, SHORTEST_ROUND)]
+        round_bytes = sum(mean.exchange_for(params, size).wire_bytes(params, size) for params in parts)
         return cls(
             len(parts), round_bytes // len(parts), layout.numel * entry_bytes, num_workers, elastic, cost_saving or CostSaving()
         )

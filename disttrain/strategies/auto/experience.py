@@ -1,6 +1,6 @@
 """Remembers what the ways of averaging gradients have cost in this run, and corrects the model of `step_time.py` by that.
 
-Compressing shows in two places. A worker may wait for it, which its ``Traffic`` tells from waiting for the link. And it may
+Compressing shows in two ways. A worker may wait for it, which its ``Traffic`` tells from waiting for the link. And it may
 lengthen the computing itself, as a GPU's launches do. That *hidden* part is the step's growth when the way begins.
 
 A *review* is a new choice while gradients are averaged. Stored times are in microseconds, and equal on all workers.

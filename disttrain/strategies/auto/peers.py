@@ -1,6 +1,6 @@
 """Makes the workers of ``auto`` equal, as they must be to average gradients.
 
-That sends whole weights and optimizer states. They travel in pieces, and a broadcast reaches each host only once.
+That sends whole weights and optimizer states. They travel in chunks, and a broadcast reaches each host only once.
 """
 
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.part_owners import PartOwners, lanes_across, lanes_inside
 from disttrain.worlds.world import Lane
 
-PIECE_ENTRIES = 2**24
+CHUNK_ENTRIES = 2**24
 """The most entries of a message. That bounds its copies on a GPU, and the pinned buffer that a lane keeps for gloo."""
 
 
@@ -45,8 +45,8 @@ class ReplicaPeers:
         return self.shards.world.lane("changes", in_step=True)
 
     def average_weights(self) -> None:
-        for piece in _pieces_of(self._rounds.x):
-            piece.copy_(self.lane.mean(piece))
+        for chunk in _chunks_of(self._rounds.x):
+            chunk.copy_(self.lane.mean(chunk))
 
     def broadcast_weights(self) -> None:
         """Gives all workers worker 0's weights. Different processors round differently, so even replicas drift apart."""
@@ -56,29 +56,29 @@ class ReplicaPeers:
         optimizers.copy_first_state(self.optimizers, self.lane, self._broadcast_)
 
     def _broadcast_(self, x: Tensor) -> None:
-        for piece in _pieces_of(x):
-            piece.copy_(self._of_worker_0(piece))
+        for chunk in _chunks_of(x):
+            chunk.copy_(self._of_worker_0(chunk))
 
-    def _of_worker_0(self, piece: Tensor) -> Tensor:
+    def _of_worker_0(self, chunk: Tensor) -> Tensor:
         world = self._rounds.world
         if self.shards is not None:  # each process sends its own shard, to one peer in each host
-            return self.lane.broadcast(piece)
+            return self.lane.broadcast(chunk)
         if world.has_nccl and world.device.type == "cuda":  # its chain enters each host once, and DDP has connected it already
-            return world.broadcast(piece.to(world.device))
-        if world.hosts.group_size > 1 and piece.shape[1] >= world.hosts.group_size:
-            return self._broadcast_by_parts(piece)
-        return self.lane.broadcast(piece)
+            return world.broadcast(chunk.to(world.device))
+        if world.hosts.group_size > 1 and chunk.shape[1] >= world.hosts.group_size:
+            return self._broadcast_by_parts(chunk)
+        return self.lane.broadcast(chunk)
 
-    def _broadcast_by_parts(self, piece: Tensor) -> Tensor:
+    def _broadcast_by_parts(self, chunk: Tensor) -> Tensor:
         """Lets each worker of the first host send a part. gloo's own tree would cross the link once for each worker."""
         owners = self._owners
         (inside,) = owners.inside
-        ((place, across),) = owners.across.items()
+        ((local_rank, across),) = owners.across.items()
         if across.rank == 0:
-            piece = inside.broadcast(piece)
-        entries = piece.shape[1]
-        parts = torch.nn.functional.pad(piece, (0, -entries % owners.size)).chunk(owners.size, dim=1)
-        return inside.gather(across.broadcast(parts[place])).flatten(1)[:, :entries]
+            chunk = inside.broadcast(chunk)
+        entries = chunk.shape[1]
+        parts = torch.nn.functional.pad(chunk, (0, -entries % owners.size)).chunk(owners.size, dim=1)
+        return inside.gather(across.broadcast(parts[local_rank])).flatten(1)[:, :entries]
 
     @cached_property
     def _owners(self) -> PartOwners:
@@ -95,5 +95,5 @@ class ReplicaPeers:
         return optimizers.fingerprint(self.optimizers[0]) if self.optimizers else 0
 
 
-def _pieces_of(x: Tensor) -> Sequence[Tensor]:
-    return x.split(PIECE_ENTRIES, dim=1)
+def _chunks_of(x: Tensor) -> Sequence[Tensor]:
+    return x.split(CHUNK_ENTRIES, dim=1)

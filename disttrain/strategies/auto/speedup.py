@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from disttrain.strategies.optimizer_kind import Steps
-from disttrain.strategies.thin_link.defaults import MANY, MOST_MEASURED
+from disttrain.strategies.thin_link.defaults import MANY_SENDERS, MAX_MEASURED_SENDERS
 
 # The largest factors on the learning rate that are advised.
 MOST_IN_FINE_TUNING = 4.0
@@ -86,7 +86,7 @@ class Speedup(NamedTuple):
         return self.speedup >= NEARLY
 
     def verdict(self, num_workers: int) -> str:
-        unknown = "so many workers" if num_workers > MOST_MEASURED else "so few or so long rounds"
+        unknown = "so many workers" if num_workers > MAX_MEASURED_SENDERS else "so few or so long rounds"
         guess = "" if self.is_measured else f" (a guess: {unknown} were not measured)"
         times = f"{self.speedup:.1f}" if self.speedup >= 1 else f"{self.speedup:.2g}"
         estimate = f"{num_workers} workers learn about {times} times as fast as the fastest of them{guess}"
@@ -125,7 +125,7 @@ def share_of_gain(period: float, optimizer: str) -> float:
     shares = SHARES.get(optimizer, SHARES["adamw"])
     if period <= PERIODS[0]:
         return shares[0]
-    upper = next((place for place, measured in enumerate(PERIODS) if period <= measured), len(PERIODS) - 1)
+    upper = next((index for index, measured in enumerate(PERIODS) if period <= measured), len(PERIODS) - 1)
     fraction = math.log(period / PERIODS[upper - 1]) / math.log(PERIODS[upper] / PERIODS[upper - 1])
     return shares[upper - 1] + fraction * (shares[upper] - shares[upper - 1])
 
@@ -147,7 +147,7 @@ def speedup_of_rounds(
     """
     equivalent_period = period * math.sqrt(max(1.0, MEASURED_STEPS / (steps or MEASURED_STEPS)))
     gain_per_step = speed ** share_of_gain(equivalent_period, optimizer) / max(1.0, speed / 2) ** MORE_WORKERS
-    gain_per_step /= max(1.0, speed / MANY) ** MANY_WORKERS
+    gain_per_step /= max(1.0, speed / MANY_SENDERS) ** MANY_WORKERS
     final_wait = LAST_ROUNDS * link_steps / steps if steps else 0.0  # spread over the run's steps
     has_usual_rounds = equivalent_period <= PERIODS[-1] and (not steps or steps >= FEWEST_ROUNDS * period)
-    return Speedup(gain_per_step / (1 / computing + final_wait), is_measured=has_usual_rounds and speed <= MOST_MEASURED)
+    return Speedup(gain_per_step / (1 / computing + final_wait), is_measured=has_usual_rounds and speed <= MAX_MEASURED_SENDERS)

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
 from disttrain.strategies.auto.choice import FIRST_STEPS, Choice, ExchangeMode
 from disttrain.strategies.auto.chooser import Chooser
@@ -32,16 +32,16 @@ from disttrain.strategies.compressed import KEEPS_SCALES
 from disttrain.strategies.needs import Need
 from disttrain.strategies.optimizer_kind import KindName
 from disttrain.strategies.roles import (
-    Blocks,
     Cadence,
     DelegatesGradients,
     DelegatesRounds,
     HasArrangement,
-    HasBlocks,
+    HasStateLayouts,
     MayDelayGradients,
     ReducesInPlace,
     Rounds,
     Shards,
+    StateLayout,
     ToleratesLateRounds,
     counted_steps,
     late_gradients_of,
@@ -62,7 +62,7 @@ class Auto(
     MayDelayGradients,
     ReducesInPlace,
     ToleratesLateRounds,
-    HasBlocks,
+    HasStateLayouts,
     HasArrangement,
     Rounds,
     Strategy,
@@ -249,19 +249,22 @@ class Auto(
     def shards(self, shards: Shards | None) -> None:
         self._peers.shards = shards
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         assert self.delegate is not None
         return self.delegate.reduce(units, gradients)
 
-    def reduce_in_place(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> None:
+    def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         assert self.delegate is not None
-        reduce_in_place(self.delegate, units, gradients)
+        reduce_in_place(self.delegate, params, gradients)
 
     def swap_gradients(
-        self, units: Sequence[Unit], gradients: Sequence[Tensor], with_the_mean: Callable[[Tensor], object] = lambda _: None
+        self,
+        params: Sequence[ParameterSlice],
+        gradients: Sequence[Tensor],
+        with_the_mean: Callable[[Tensor], object] = lambda _: None,
     ) -> None:
         assert isinstance(self.delegate, MayDelayGradients)
-        self.delegate.swap_gradients(units, gradients, with_the_mean)
+        self.delegate.swap_gradients(params, gradients, with_the_mean)
 
     def send_late_gradients(self, share: float) -> None:
         if isinstance(self.delegate, MayDelayGradients):
@@ -324,8 +327,8 @@ class Auto(
         self.rounds.restore_backlog(saved)
 
     @property
-    def blocks(self) -> dict[str, Blocks]:
-        return self.rounds.blocks
+    def state_layouts(self) -> dict[str, StateLayout]:
+        return self.rounds.state_layouts
 
     @property
     def warning(self) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import NamedTuple, TypeAlias
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.quantities import PAYLOAD_SHARE, format_bit_rate, format_duration
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed
 
@@ -118,13 +118,13 @@ class Portion(NamedTuple):
     """Its share of all entries."""
 
 
-def portions_of(messages: Sequence[Sequence[Unit]], layout: Layout) -> tuple[Portion, ...]:
+def portions_of(messages: Sequence[Sequence[ParameterSlice]], layout: Layout) -> tuple[Portion, ...]:
     """Describes ``messages`` with these parameters, the last ones first. Backward's time is taken to grow with the entries."""
     numel = layout.numel
     portions = []
-    for units in messages:
-        ready = 1 - min(unit.offset for unit in units) / layout.d
-        portions.append(Portion(ready, sum(unit.numel for unit in units) / numel))
+    for params in messages:
+        ready = 1 - min(param.offset for param in params) / layout.d
+        portions.append(Portion(ready, sum(param.numel for param in params) / numel))
     return tuple(portions)
 
 
@@ -139,14 +139,14 @@ def in_portions(whole: SendEvent, portions: Sequence[Portion], overlap: float) -
     yield ComputeEvent(overlap * (1 - ready))
 
 
-def buckets(units: Sequence[Unit], least_entries: int = 0) -> list[list[Unit]]:
+def buckets(params: Sequence[ParameterSlice], least_entries: int = 0) -> list[list[ParameterSlice]]:
     """Divides parameters into buckets as DDP does, the last parameters first. Buckets are joined up to ``least_entries``."""
-    found: list[list[Unit]] = [[]]
+    found: list[list[ParameterSlice]] = [[]]
     entries = 0
-    for unit in reversed(units):
+    for param in reversed(params):
         if 4 * entries >= (FIRST_BUCKET if len(found) == 1 else BUCKET) and entries >= least_entries:
             found.append([])
             entries = 0
-        found[-1].append(unit)
-        entries += unit.numel
+        found[-1].append(param)
+        entries += param.numel
     return found

@@ -25,10 +25,10 @@ from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.core.tensors import copy_each_
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
-from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Planner, Row, plan_messages
-from disttrain.strategies.full_shard.weights import WeightBlock
+from disttrain.strategies.full_shard.weights import WeightCopy
 from disttrain.worlds.process.memory import installed_bytes
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
@@ -79,60 +79,60 @@ class FullShard:
         self._of_gradients = compression_of_gradients(config)
         self.proven: set[Hashable] = set()
         self._seed = seed
-        self._gradients: dict[str, GradientBlock] = {}  # by the name of each of its shards
-        self._holding: dict[GradientBlock, None] = {}  # the blocks whose sums wait, in the order of their first pass
-        self._restored: dict[str, Tensor] = {}  # the saved states of blocks that have not been reduced yet
+        self._gradients: dict[str, GradientBucket] = {}  # by the name of each of its shards
+        self._holding: dict[GradientBucket, None] = {}  # the buckets whose sums wait, in the order of their first pass
+        self._restored: dict[str, Tensor] = {}  # the saved states of buckets that have not been reduced yet
         self._told: set[str] = set()
 
     # --- gradients -----------------------------------------------------------------------------------------------------
 
-    def gradient_block(self, rows: Sequence[Row], like: Tensor, exactly: bool = False) -> GradientBlock:
-        """Returns a block that has these shards. It replaces, with their error feedback, any blocks that have only some.
+    def gradient_bucket(self, rows: Sequence[Row], like: Tensor, exactly: bool = False) -> GradientBucket:
+        """Returns a bucket that has these shards. It replaces, with their error feedback, any buckets that have only some.
 
         With ``exactly``, it has no others. What is compressed together then does not depend on earlier steps.
         """
         shards = rows[self.hosts.host]
-        block = self._gradients.get(shards[0].name)
-        if block is not None and (block.shards == shards or (not exactly and block.has_all(shards))):
-            return block
+        bucket = self._gradients.get(shards[0].name)
+        if bucket is not None and (bucket.shards == shards or (not exactly and bucket.has_all(shards))):
+            return bucket
         replaced = {self._gradients[shard.name] for shard in shards if shard.name in self._gradients}
         self._gradients = {name: each for name, each in self._gradients.items() if each not in replaced}
         if any(each.states for each in replaced):
             self.tell_once("note: other parameters are reduced together now, so their error feedback begins anew")
-        block = GradientBlock(self.hosts, rows, self._of_gradients, self.plan, like, self._seed)
-        self._gradients |= dict.fromkeys((shard.name for shard in shards), block)
-        self._restore(block)
-        return block
+        bucket = GradientBucket(self.hosts, rows, self._of_gradients, self.plan, like, self._seed)
+        self._gradients |= dict.fromkeys((shard.name for shard in shards), bucket)
+        self._restore(bucket)
+        return bucket
 
     def reduce_scatter_(
-        self, block: GradientBlock, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool = False
+        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool = False
     ) -> dict[str, Tensor]:
         """Writes ``factor`` times the sum of all processes' gradients for this process into ``own [n]``.
 
         Args:
             buffer: this process's gradients ``[N, n]`` for all processes. It is overwritten.
-            names: those of the block's shards that the buffer has, in its order.
+            names: those of the bucket's shards that the buffer has, in its order.
             holds: whether the sums for other hosts wait for a later pass. Until then, ``own`` gets only this host's sum.
 
         Returns:
             What the caller must still add to the gradients of shards that only earlier passes had, by their names.
         """
-        late: dict[str, Tensor] = self.hosts.across.run(partial(self._reduce_scatter_, block, own, buffer, factor, names, holds))
+        late: dict[str, Tensor] = self.hosts.across.run(partial(self._reduce_scatter_, bucket, own, buffer, factor, names, holds))
         return late
 
     def _reduce_scatter_(
-        self, block: GradientBlock, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool
+        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool
     ) -> dict[str, Tensor]:
         others = self.hosts.sum_inside_(own, buffer, factor)
-        if not holds and not block.holds_sums and list(names) == [shard.name for shard in block.shards]:
-            block.add_received_(own, others, self.present_scale())
+        if not holds and not bucket.holds_sums and list(names) == [shard.name for shard in bucket.shards]:
+            bucket.add_received_(own, others, self.present_scale())
             return {}
-        block.hold(others, names)
+        bucket.hold(others, names)
         if holds:
-            self._holding[block] = None
+            self._holding[bucket] = None
             return {}
-        self._holding.pop(block, None)
-        received = block.send_held(self.present_scale())
+        self._holding.pop(bucket, None)
+        received = bucket.send_held(self.present_scale())
         present = [received.pop(name) for name in names]
         torch._foreach_add_(own.split([len(each) for each in present]), present)
         return received
@@ -145,19 +145,19 @@ class FullShard:
         return bool(self._holding)
 
     def send_held(self) -> dict[str, Tensor]:
-        """Sends the sums of blocks that the last pass has left out. Returns what the caller must add to their gradients."""
+        """Sends the sums of buckets that the last pass has left out. Returns what the caller must add to their gradients."""
         late: dict[str, Tensor] = {}
-        for block in self._holding:
-            for name, received in self.hosts.across.run(partial(block.send_held, self.present_scale())).items():
-                late[name] = late[name] + received if name in late else received  # a block that was replaced still holds sums
+        for bucket in self._holding:
+            for name, received in self.hosts.across.run(partial(bucket.send_held, self.present_scale())).items():
+                late[name] = late[name] + received if name in late else received  # a bucket that was replaced still holds sums
         self._holding.clear()
         return late
 
     def drop_held(self, names: Collection[str]) -> None:
-        """Forgets the sums of the blocks with some of these shards, because the loop has dropped their gradients."""
-        for block in [each for each in self._holding if any(shard.name in names for shard in each.shards)]:
-            block.drop_held()
-            del self._holding[block]
+        """Forgets the sums of the buckets with some of these shards, because the loop has dropped their gradients."""
+        for bucket in [each for each in self._holding if any(shard.name in names for shard in each.shards)]:
+            bucket.drop_held()
+            del self._holding[bucket]
 
     def can_hold(self, trained_entries: int, copy_bytes: int) -> bool:
         """Returns whether sums may wait for a step's last pass, and says so if not. The sizes are those of this process.
@@ -177,27 +177,27 @@ class FullShard:
 
     # --- weights -------------------------------------------------------------------------------------------------------
 
-    def weight_block(self, rows: Sequence[Row], read: Callable[[], Sequence[Tensor]], is_exact: bool = False) -> WeightBlock:
+    def weight_copy(self, rows: Sequence[Row], read: Callable[[], Sequence[Tensor]], is_exact: bool = False) -> WeightCopy:
         """Returns a new block. ``read`` returns this process's shards, and ``is_exact`` overrides the setting of bits."""
-        return WeightBlock(self.hosts, rows, read, None if is_exact else self.of_weights, self.plan)
+        return WeightCopy(self.hosts, rows, read, None if is_exact else self.of_weights, self.plan)
 
-    def check(self, blocks: Iterable[WeightBlock]) -> None:
-        """Lets all processes agree on the shards that have changed in any. It waits for a GPU, once for all ``blocks``."""
-        copied = [block for block in blocks if block.copy is not None]
+    def check(self, copies: Iterable[WeightCopy]) -> None:
+        """Lets all processes agree on the shards that have changed in any. It waits for a GPU, once for all ``copies``."""
+        copied = [weights for weights in copies if weights.copy is not None]
         if not copied:
             return
-        flags = [block.find_writes() for block in copied]
+        flags = [weights.find_writes() for weights in copied]
         written = torch.cat([each.to(flags[0].device) for each in flags]).cpu().split([len(each) for each in flags])
-        wishes = [block.wishes(each.tolist()) for block, each in zip(copied, written, strict=True)]
+        wishes = [weights.wishes(each.tolist()) for weights, each in zip(copied, written, strict=True)]
         agreed = self.hosts.largest(torch.tensor([wish for each in wishes for wish in each], dtype=torch.uint8, device="cpu"))
-        for block, each in zip(copied, agreed.split([len(each) for each in wishes]), strict=True):
-            block.agree(each.tolist())
+        for weights, each in zip(copied, agreed.split([len(each) for each in wishes]), strict=True):
+            weights.agree(each.tolist())
         self._warn_of_forced_transfers(copied)
 
-    def _warn_of_forced_transfers(self, blocks: Sequence[WeightBlock]) -> None:
-        forced = [each for each in blocks if each.num_changes >= CHANGES_TO_NOTICE and 2 * each.num_forced > each.num_changes]
+    def _warn_of_forced_transfers(self, copies: Sequence[WeightCopy]) -> None:
+        forced = [each for each in copies if each.num_changes >= CHANGES_TO_NOTICE and 2 * each.num_forced > each.num_changes]
         row_bytes = sum(each.forced_bytes / each.num_changes for each in forced)
-        if FORCED in self._told or row_bytes < max(1, NOTICEABLE_SHARE * sum(block.nbytes for block in blocks)):
+        if FORCED in self._told or row_bytes < max(1, NOTICEABLE_SHARE * sum(weights.nbytes for weights in copies)):
             return
         self._told.add(FORCED)
         assert self.of_weights is not None
@@ -206,20 +206,20 @@ class FullShard:
         if logs_for_host(self.world):
             logger.warning(FORCED.format(forced=readable_bytes(round(from_a_host)), usual=readable_bytes(round(usual))))
 
-    def refresh(self, block: WeightBlock, own: Callable[[], Tensor]) -> Tensor:
+    def refresh(self, weights: WeightCopy, own: Callable[[], Tensor]) -> Tensor:
         """Returns the block's copy ``[H, nbytes]``, up to date as of the last :meth:`check`. ``own`` returns this row's bytes."""
-        block.allocate(self.world.device, watches=self.keeps_a_copy)
-        if block.is_stale:
-            self.hosts.across.run(partial(block.refresh, own()))
-        copy = block.copy
+        weights.allocate(self.world.device, watches=self.keeps_a_copy)
+        if weights.is_stale:
+            self.hosts.across.run(partial(weights.refresh, own()))
+        copy = weights.copy
         assert copy is not None
         if not self.keeps_a_copy:
-            block.release()
+            weights.release()
         return copy
 
-    def all_gather_(self, block: WeightBlock, buffer: Tensor, own: Tensor) -> None:
+    def all_gather_(self, weights: WeightCopy, buffer: Tensor, own: Tensor) -> None:
         """Fills ``buffer [N, n]`` with all processes' shards, as the copy has them. ``own [n]`` may be a row of the buffer."""
-        self.gather_inside_(buffer.view(torch.uint8), self.refresh(block, lambda: own.view(torch.uint8)))
+        self.gather_inside_(buffer.view(torch.uint8), self.refresh(weights, lambda: own.view(torch.uint8)))
 
     def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
         """Fills ``buffer [N, n]`` with the ``rows [H, n]`` of this host's processes. Both are bytes."""
@@ -239,8 +239,8 @@ class FullShard:
     def state(self) -> dict[str, Tensor]:
         """Returns this process's error feedback, by names that match only among the same processes. The copy is never saved."""
         states = dict(self._restored)
-        for block in dict.fromkeys(self._gradients.values()):
-            states |= self._named_states(block)
+        for bucket in dict.fromkeys(self._gradients.values()):
+            states |= self._named_states(bucket)
         return states
 
     def restore(self, saved: Mapping[str, Tensor]) -> None:
@@ -255,12 +255,12 @@ class FullShard:
     def _process(self) -> str:
         return f" in process {self.world.rank} of {self.hosts.num_hosts} x {self.hosts.per_host}"
 
-    def _named_states(self, block: GradientBlock) -> dict[str, Tensor]:
-        return {f"{kind} of {block.shards[0].name}{self._process}": state for kind, state in block.states.items()}
+    def _named_states(self, bucket: GradientBucket) -> dict[str, Tensor]:
+        return {f"{kind} of {bucket.shards[0].name}{self._process}": state for kind, state in bucket.states.items()}
 
-    def _restore(self, block: GradientBlock) -> None:
-        live = self._named_states(block)
-        suffix = f" of {block.shards[0].name}{self._process}"
+    def _restore(self, bucket: GradientBucket) -> None:
+        live = self._named_states(bucket)
+        suffix = f" of {bucket.shards[0].name}{self._process}"
         saved = {name: self._restored.pop(name) for name in list(self._restored) if name.endswith(suffix)}
         if {name: state.shape for name, state in saved.items()} == {name: state.shape for name, state in live.items()}:
             copy_each_(list(live.values()), [saved[name] for name in live])

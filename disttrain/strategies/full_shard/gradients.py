@@ -16,7 +16,7 @@ from disttrain.compression.compact_error import CODE, CompactEF14
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.reducers import Delivery, Gather
 from disttrain.compression.row_column import on_gpu
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Message, Planner, Range, Row
 from disttrain.worlds.stacked_world import StackedWorld
@@ -51,7 +51,7 @@ class _MeanAtTheOwner(CompressedMean):
         return self._hosts.across.gather(is_kept.view(1, -1))[0].all(0).view(is_kept.shape)
 
 
-class GradientBlock:
+class GradientBucket:
     """The gradients of parameters that a library reduces together. All processes must make the same calls.
 
     Args:
@@ -69,11 +69,11 @@ class GradientBlock:
         self._numel = sum(shard.numel for shard in self.shards)
         ranges = tuple(tuple(Range.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
         self._messages = plan(ranges, config.compressor)
-        self._units = _units_of(self._messages)
-        units = tuple(unit for message in self._units for unit in message)
+        self._params = _params_of(self._messages)
+        params = tuple(param for message in self._params for param in message)
         self._mean = _MeanAtTheOwner(config, hosts)
         seed += zlib.crc32(f"{self.shards[0].name} from {hosts.owners[hosts.host]}".encode())
-        layout = Layout(units, sum(unit.numel for unit in units))
+        layout = Layout(params, sum(param.numel for param in params))
         self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=Gather(config.compressor))
         self._prepare_kernels(like)
         self._held: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
@@ -103,14 +103,14 @@ class GradientBlock:
         hosts = self._hosts
         mean = self._mean
         is_compressed = int(mean.exchanges) >= self._warmup_steps
-        for message, units in zip(self._messages, self._units, strict=True):
+        for message, params in zip(self._messages, self._params, strict=True):
             vectors = [bundle.read(others, hosts.other_hosts).to(mean.dtype) for bundle in message]
             if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
                 torch._foreach_div_(vectors, loss_scale)
             if is_compressed:
-                means = mean.exchange_update(mean.world, units, vectors, overwrites=True).vectors
+                means = mean.exchange_update(mean.world, params, vectors, overwrites=True).vectors
             else:
-                means = mean.exchange_plainly(mean.world, units, vectors).vectors
+                means = mean.exchange_plainly(mean.world, params, vectors).vectors
             for bundle, received in zip(message, means, strict=True):
                 if loss_scale is not None and not mean.is_stateless:
                     received = received * loss_scale
@@ -156,13 +156,13 @@ def _slices_of(row: Row) -> list[slice]:
     return [slice(offset, offset + shard.numel) for offset, shard in zip(_offsets_of(row), row, strict=True)]
 
 
-def _units_of(messages: Sequence[Message]) -> list[list[Unit]]:
+def _params_of(messages: Sequence[Message]) -> list[list[ParameterSlice]]:
     """Presents each bundle to ``CompressedMean`` as a parameter."""
-    units: list[list[Unit]] = []
+    params: list[list[ParameterSlice]] = []
     offset = 0
     for message in messages:
-        units.append([])
+        params.append([])
         for bundle in message:
-            units[-1].append(Unit(f"bundle at {offset}", bundle.shape, offset))
-            offset += units[-1][-1].numel
-    return units
+            params[-1].append(ParameterSlice(f"bundle at {offset}", bundle.shape, offset))
+            offset += params[-1][-1].numel
+    return params

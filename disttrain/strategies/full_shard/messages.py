@@ -24,12 +24,12 @@ from disttrain.compression.tiles.plan import columns_of, divided
 from disttrain.compression.tiles.shapes import MatrixSize, TileShape, tile_shape_for
 from disttrain.compression.tiles.stack import TileStack
 from disttrain.core.batching import in_batches
-from disttrain.core.parameters import Unit
+from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.parts import as_matrix
 
 MOST_ENTRIES = 2**25
 """The limit for a message, over the rows of all hosts. It bounds the temporary memory for compressing."""
-ROW = Unit("row", (), 0)
+ROW = ParameterSlice("row", (), 0)
 """Stands for a whole row, of which each stack takes some ranges."""
 
 
@@ -164,15 +164,15 @@ def _small_segments(row: Ranges) -> list[Segment]:
 
 def _matrices_by_message(row: Ranges, most: int) -> list[Sequence[_Matrix]]:
     large = [each for each in row if columns_of(each.shape) and each.numel > each.head]
-    units = [Unit(str(each.offset), (each.numel - each.head,), each.offset + each.head) for each in large]
-    columns = {unit.name: columns_of(each.shape) for unit, each in zip(units, large, strict=True)}
-    entries = sum(unit.numel for unit in units)
+    params = [ParameterSlice(str(each.offset), (each.numel - each.head,), each.offset + each.head) for each in large]
+    columns = {param.name: columns_of(each.shape) for param, each in zip(params, large, strict=True)}
+    entries = sum(param.numel for param in params)
     if not entries:
         return []
     count = ceil_div(entries, most)
-    messages = divided(units, columns, [ceil_div(entries, count)] * count, most)
+    messages = divided(params, columns, [ceil_div(entries, count)] * count, most)
     return [
-        [_Matrix(each.unit.offset + each.start, MatrixSize(each.numel, columns[each.unit.name])) for each in segments]
+        [_Matrix(each.param.offset + each.start, MatrixSize(each.numel, columns[each.param.name])) for each in segments]
         for segments in messages
     ]
 

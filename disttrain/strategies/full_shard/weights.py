@@ -66,7 +66,7 @@ def send_differences_(
     return are_finite
 
 
-class WeightBlock:
+class WeightCopy:
     """This process's part of its host's copy of some parameters, and what it still lacks. All processes must make the same calls.
 
     Args:

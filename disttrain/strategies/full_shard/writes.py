@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 PERIOD = 61
-"""Every so many words go into the same sum. It is a prime, so that rows which swap their places change the sums too."""
+"""Every so many words go into the same sum. It is a prime, so that swapped rows change the sums too."""
 
 
 class WriteWatch:

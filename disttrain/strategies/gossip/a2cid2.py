@@ -53,8 +53,8 @@ class Meetings(Topology):
         themselves = torch.arange(self.size, device="cpu")[:, None]
         senders = self.graph.senders
         draws = random.uniform(random.key(self.seed, random.Stream.TOPOLOGY, t, pair_numbers(self.graph)), 1)[..., 0]
-        places = draws.where(senders != themselves, 1.0).argmin(1, keepdim=True)  # rows are padded with the worker itself
-        picked = senders.gather(1, places)
+        indices = draws.where(senders != themselves, 1.0).argmin(1, keepdim=True)  # rows are padded with the worker itself
+        picked = senders.gather(1, indices)
         mutual = (picked[picked[:, 0]] == themselves) & (picked != themselves)
         return Mixing(torch.where(mutual, picked, themselves), mutual.double() / 2)
 

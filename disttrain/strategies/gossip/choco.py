@@ -51,8 +51,8 @@ class Choco(Gossip):
         self.compressor = self.config.compressor
         check_contract(self.compressor)
         self.consensus_lr = self.config.consensus_lr or self.compressor.nominal_delta
-        self._sizes = [self.compressor.payload_bytes(unit.numel) for unit in layout.units]
-        self._numbers = {unit.name: number for number, unit in enumerate(world.part.whole(layout).units)}
+        self._sizes = [self.compressor.payload_bytes(param.numel) for param in layout.params]
+        self._numbers = {param.name: number for number, param in enumerate(world.part.whole(layout).params)}
         super().begin(x, layout, world, seed)
         self._replica = x.to(torch.promote_types(x.dtype, torch.float32), copy=True)
         self._flow = torch.zeros_like(self._replica)
@@ -88,28 +88,28 @@ class Choco(Gossip):
     def _encode(self, x: Tensor) -> Tensor:
         """Compresses ``[L, d]`` to uint8 ``[L, bytes]``."""
         payloads = []
-        for unit in self.layout.units:
-            number = self._numbers.get(unit.name, 0)  # seeds the draws; a sharded process's dummy parameter has none
+        for param in self.layout.params:
+            number = self._numbers.get(param.name, 0)  # seeds the draws; a sharded process's dummy parameter has none
             keys = None
             if self.compressor.is_random:
                 keys = draw_keys(self.seed, number, self.steps, self.world.ids).to(x.device)
-            payloads.append(self.compressor.encode(unit.flat(x), keys))
+            payloads.append(self.compressor.encode(param.flat(x), keys))
         return torch.cat(payloads, dim=-1)
 
     def _decode(self, payload: Tensor) -> Tensor:
         """Decodes uint8 ``[L, bytes]`` to ``[L, d]``. Dividing by 1 + ω turns an unbiased compressor into a contraction."""
         x = self._replica.new_zeros(len(payload), self.layout.d)
-        for unit, part in zip(self.layout.units, payload.split(self._sizes, dim=-1), strict=True):
-            decoded = unit.flat(x)
-            bound = self.compressor.bound(unit.numel)
-            decoded.copy_(self.compressor.decode(part, unit.numel))
+        for param, part in zip(self.layout.params, payload.split(self._sizes, dim=-1), strict=True):
+            decoded = param.flat(x)
+            bound = self.compressor.bound(param.numel)
+            decoded.copy_(self.compressor.decode(part, param.numel))
             if isinstance(bound, Variance):
                 decoded /= 1 + bound.omega
         return x
 
     @property
     def message_bytes(self) -> int:
-        return sum(self.compressor.payload_bytes(unit.numel) for unit in self.world.part.whole(self.layout).units)
+        return sum(self.compressor.payload_bytes(param.numel) for param in self.world.part.whole(self.layout).params)
 
     @property
     def description(self) -> str:

@@ -37,7 +37,7 @@ from disttrain.strategies.topology import Mixing
 from disttrain.worlds.messages import Codec
 from disttrain.worlds.world import World
 
-BLOCK = 2**10
+SUMMED_BLOCK_ENTRIES = 2**10
 """The entries that :func:`squared_length` sums as one block."""
 AT_ONCE = 2**20
 """The entries that it squares at a time, to save memory."""
@@ -117,18 +117,18 @@ def squared_length(x: Tensor) -> Tensor:
 
     Torch divides the sum of a single long row among its threads, but not that of a short row. So long rows are summed in blocks.
     """
-    if x.shape[1] > BLOCK:
+    if x.shape[1] > SUMMED_BLOCK_ENTRIES:
         sums = torch.cat([summed(part.square()) for part in x.split(AT_ONCE, dim=1)], dim=1)
     else:
         sums = x.square()
-    while sums.shape[1] > BLOCK:
+    while sums.shape[1] > SUMMED_BLOCK_ENTRIES:
         sums = summed(sums)
     return sums.double().sum(-1, keepdim=True)
 
 
 def summed(x: Tensor) -> Tensor:
-    """Sums the blocks of rows ``[L, d]``: ``[L, ⌈d / BLOCK⌉]``."""
-    return pad(x, (0, -x.shape[1] % BLOCK)).view(len(x), -1, BLOCK).sum(-1)
+    """Sums the blocks of rows ``[L, d]``: ``[L, ⌈d / SUMMED_BLOCK_ENTRIES⌉]``."""
+    return pad(x, (0, -x.shape[1] % SUMMED_BLOCK_ENTRIES)).view(len(x), -1, SUMMED_BLOCK_ENTRIES).sum(-1)
 
 
 class CommunicationConfig(ComponentConfig):

@@ -210,7 +210,7 @@ class Gossip(InRounds):
 
     def measured(self, distance: Tensor) -> None:
         """Stores each worker's mean squared distance to its peers ``[L, 1]``; −1 means that it had none."""
-        distance = self.world.site.sum(distance)
+        distance = self.world.shard_group.sum(distance)
         self._peer_distance = torch.where(distance < 0, self._peer_distance, distance)
         if not self._peer_distance.isfinite().all():
             raise RuntimeError(f"diverged: after {self.steps} steps some worker's parameters are not finite any more")

@@ -36,13 +36,13 @@ from disttrain.strategies.gossip.late_mixing import check_delay
 from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.needs import Need
 from disttrain.strategies.pending import Pending
-from disttrain.strategies.roles import Blocks, Cadence, HasBlocks
+from disttrain.strategies.roles import Cadence, HasStateLayouts, StateLayout
 from disttrain.strategies.topology import Mixing, Topology
 from disttrain.worlds.part_owners import check_division
 from disttrain.worlds.world import World
 
 
-class DPSGD(HasBlocks, Gossip):
+class DPSGD(HasStateLayouts, Gossip):
     """The strategies ``gossip`` and ``dpsgd``.
 
     1. After a round's last step, :meth:`combine` starts the exchange with the peers.
@@ -129,9 +129,9 @@ class DPSGD(HasBlocks, Gossip):
         return super().local | self._pending.state
 
     @property
-    def blocks(self) -> dict[str, Blocks]:
+    def state_layouts(self) -> dict[str, StateLayout]:
         """The layout of the saved flows, for a sharded worker: the whole model (fragment 0) once for each slot."""
-        return {"landed": Blocks((0,) * self._num_slots)}
+        return {"landed": StateLayout((0,) * self._num_slots)}
 
     # --- what the driver asks ----------------------------------------------------------------------------------------
 

@@ -87,8 +87,8 @@ class StochasticGradientPush(Gossip):
         d = self.layout.d
         weight = torch.from_numpy(mixing.kept)[own, None].to(message.device) * from_bytes(message[:, d:], torch.float64)
         arrived = mixing.weights[own].to(message.device) * from_bytes(received[..., d:], torch.float64)[..., 0]  # [L, k]
-        for place in range(arrived.shape[1]):
-            weight += arrived[:, place : place + 1]
+        for index in range(arrived.shape[1]):
+            weight += arrived[:, index : index + 1]
         flow, distance = self.flows(message[:, :d], [(slice(None), received[..., :d])], arrived / weight)
         return _Push(flow, distance, weight)
 

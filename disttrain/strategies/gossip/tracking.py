@@ -14,7 +14,7 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.engine import Gossip, GossipConfig
 from disttrain.strategies.topology import Mixing
@@ -36,12 +36,12 @@ class GradientTracking(Gossip):
         self._tracked = torch.zeros_like(x)  # y
         self._last = torch.zeros_like(x)  # g of the step before
 
-    def reduce(self, units: Sequence[Unit], gradients: Sequence[Tensor]) -> list[Tensor]:
+    def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Updates the estimates with the worker's own gradients; a non-finite step leaves them as they are."""
         estimates = []
-        for unit, gradient in zip(units, gradients, strict=True):
-            tracked = unit.flat(self._tracked)
-            last = unit.flat(self._last)
+        for param, gradient in zip(units, gradients, strict=True):
+            tracked = param.flat(self._tracked)
+            last = param.flat(self._last)
             finite = gradient.isfinite().all(1, keepdim=True)
             tracked += torch.where(finite, gradient - last, 0.0)
             last.copy_(torch.where(finite, gradient, last))

@@ -34,7 +34,7 @@ from disttrain.compression import EF14
 from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.compression.grouped_mean import stacking_for
 from disttrain.compression.vector_parts import SentParts, Uncut, VectorParts
-from disttrain.compression.vector_passes import fresh_zeros, in_pieces
+from disttrain.compression.vector_passes import fresh_zeros, in_chunks
 from disttrain.core import random
 from disttrain.core.parameters import Layout
 from disttrain.core.products import lengths
@@ -43,7 +43,7 @@ from disttrain.strategies.local_updates.config import Landing as Landing, LocalU
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of
 from disttrain.strategies.local_updates.timetable import DELAY, PERIOD, SINCE, Timetable
 from disttrain.strategies.pending import Pending
-from disttrain.strategies.roles import Blocks, Cadence, HasBlocks, steps_late, trains_on
+from disttrain.strategies.roles import Cadence, HasStateLayouts, StateLayout, steps_late, trains_on
 from disttrain.strategies.rounds import InRounds
 from disttrain.worlds.messages import Attendance, Floats, Header, Message, length_of
 from disttrain.worlds.traffic import all_gather_wire_bytes
@@ -73,7 +73,7 @@ def _is_finite(mean: Tensor) -> Tensor:
     return largest.isfinite()
 
 
-class LocalUpdates(HasBlocks, InRounds):
+class LocalUpdates(HasStateLayouts, InRounds):
     """The base of local-update methods. A subclass defines :meth:`close`, and may override :meth:`land` and :meth:`drain`.
 
     Threads: :meth:`average` and the ``_average*`` methods run as a job on the lane. The job reads the lent delta, and writes the
@@ -294,7 +294,7 @@ class LocalUpdates(HasBlocks, InRounds):
             torch.sub(anchor.to(x.dtype).to(self.dtype), x.to(anchor.device), out=out)
 
         out = fresh_zeros(anchor.expand(x.shape)) if out is None else out
-        in_pieces(subtract, out, anchor, x)
+        in_chunks(subtract, out, anchor, x)
         return out
 
     def post(self, fragment: Fragment, delta: Tensor) -> None:
@@ -360,9 +360,11 @@ class LocalUpdates(HasBlocks, InRounds):
         if header.update is not None and not compressed.is_decodable_alone:
             # The guards cannot compute the delta's norm from such a message, so the header states it.
             header = header._replace(update=header.update._replace(norm=length_of(delta)))
-        units = compressed.layout.units
+        params = compressed.layout.params
         mean = fresh_zeros(delta[:1], self.dtype)
-        _, finite, attendance = compressed.exchange_update(lane, units, [unit.flat(delta) for unit in units], header, into=mean)
+        _, finite, attendance = compressed.exchange_update(
+            lane, params, [param.flat(delta) for param in params], header, into=mean
+        )
         return Arrival(header.fragment, mean, finite, attendance)
 
     def take(self, fragment: Fragment) -> Tensor | None:
@@ -458,7 +460,7 @@ class LocalUpdates(HasBlocks, InRounds):
 
     def settle(self) -> None:
         if self.delay:
-            self._pending.settle(waits=not trains_on(self), site=self.world.site)
+            self._pending.settle(waits=not trains_on(self), shard_group=self.world.shard_group)
 
     def restart(self, origin: Tensor) -> None:
         """Makes ``origin`` the anchor, and forgets the outer momentum and all deltas, because the user has loaded weights."""
@@ -546,14 +548,14 @@ class LocalUpdates(HasBlocks, InRounds):
         return states
 
     @property
-    def blocks(self) -> dict[str, Blocks]:
+    def state_layouts(self) -> dict[str, StateLayout]:
         """The states' layouts, for a sharded worker: error feedback covers one fragment, and the pending means cover all."""
         feedback = {
-            f"{kind}.{number}": Blocks((number,), is_packed=True, size_of=partial(mean.entries_in, kind))
+            f"{kind}.{number}": StateLayout((number,), is_packed=True, size_of=partial(mean.entries_in, kind))
             for number, mean in enumerate(self._means)
             for kind in mean.memory.now
         }
-        return feedback | {"landed": Blocks(tuple(range(len(self.fragments))))}
+        return feedback | {"landed": StateLayout(tuple(range(len(self.fragments))))}
 
     @property
     def _round_bytes(self) -> int:

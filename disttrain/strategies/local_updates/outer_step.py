@@ -75,9 +75,9 @@ def map_matrices_(
     ``function`` maps a stack ``[k, m, n]`` to its new values. ``model_entries``, the whole model's size, limits a stack.
     """
     by_shape: dict[tuple[int, ...], list[Tensor]] = {}
-    for unit in layout.units:
-        if len(unit.shape) == 2:
-            for strip in strips_of(unit.of(mean[0]), strip_width):
+    for param in layout.params:
+        if len(param.shape) == 2:
+            for strip in strips_of(param.of(mean[0]), strip_width):
                 by_shape.setdefault(strip.shape, []).append(strip)
     limit = min(MOST_STACKED, int(STACK_SHARE * model_entries))
     for strips in by_shape.values():
@@ -111,10 +111,10 @@ class OuterStep:
         if not self.other_lrs:
             return
         vector_lr, tensor_lr = self.other_lrs
-        for unit in layout.units:
-            if len(unit.shape) != 2:
-                lr = tensor_lr if len(unit.shape) > 2 else vector_lr
-                unit.flat(mean).mul_(lr / self.lr)  # step_() multiplies by self.lr
+        for param in layout.params:
+            if len(param.shape) != 2:
+                lr = tensor_lr if len(param.shape) > 2 else vector_lr
+                param.flat(mean).mul_(lr / self.lr)  # step_() multiplies by self.lr
 
     def step_(self, anchor: Tensor, momentum: Tensor, delta: Tensor) -> Tensor:
         """Updates an anchor and its momentum in place; overwrites ``delta``, and returns the direction that was taken."""

@@ -90,7 +90,7 @@ class PeriodFitter:
         return max(self._shortest, period_for(exchange, step, leeway), self._cost_saving.period(step, 1, leeway))
 
     def settle(self) -> None:
-        self._reports.settle(site=self._lane.site)
+        self._reports.settle(shard_group=self._lane.shard_group)
 
     def discard(self) -> None:
         self._reports.discard()

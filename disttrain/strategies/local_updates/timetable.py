@@ -67,7 +67,7 @@ class Timetable:
         closed_at = [closed for closed, _ in latest]
         # The fragment that has waited longest gets the largest lead, and so closes first.
         youngest_first = sorted(range(len(latest)), key=lambda number: -closed_at[number])
-        leads = {number: place * period // len(latest) for place, number in enumerate(youngest_first)}
+        leads = {number: index * period // len(latest) for index, number in enumerate(youngest_first)}
         earliest_start = steps + 1 + max(leads.values()) - period  # so that no close is in the past
         since = max(*closed_at, earliest_start)
         row = [since, period, delay]

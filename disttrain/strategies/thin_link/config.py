@@ -29,7 +29,7 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     """The number of parts of the model, of about equal size, that are exchanged in turn. Several parts keep the link busy all the
     time, and each arrives soon. Take 8 if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
-    feedback: Feedback = defaults.DECAYING
+    feedback: Feedback = defaults.FEEDBACK
     """The error feedback, which sends later what compression leaves out of a delta. By default, that error decays by a factor of
     0.95 in each round, or 0.5 with fragments and the default compressor. With weights in 16 bits, it does not decay."""
     delay: int = Field(2, ge=0)
@@ -73,7 +73,7 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
             return {}
         settings: dict[str, Any] = {"delay": -(-period // fragments)}  # rounded up
         if "compressor" not in given:
-            settings["feedback"] = defaults.DECAYING_IN_FRAGMENTS
+            settings["feedback"] = defaults.FEEDBACK_IN_FRAGMENTS
         return settings
 
     @property
@@ -88,7 +88,7 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     @property
     def has_usual_feedback(self) -> bool:
         # Whether it is one of the defaults, which ThinLink.begin() replaces if the weights have 16 bits.
-        return self.feedback == defaults.DECAYING or (self.fragments > 1 and self.feedback == defaults.DECAYING_IN_FRAGMENTS)
+        return self.feedback == defaults.FEEDBACK or (self.fragments > 1 and self.feedback == defaults.FEEDBACK_IN_FRAGMENTS)
 
     @property
     def outer(self) -> OuterStep:

@@ -15,36 +15,36 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.optimizer_kind import Steps as Steps
 
-DECAYING = EF14(decay=0.95)
+FEEDBACK = EF14(decay=0.95)
 """The error feedback if the whole model is exchanged at once."""
-DECAYING_IN_FRAGMENTS = EF14(decay=0.5)
+FEEDBACK_IN_FRAGMENTS = EF14(decay=0.5)
 """In a long round, a worker learns again much of what compression has left out. A lasting error would count that twice."""
-PULL = 0.8
+MOMENTUM_PULL_SHARE = 0.8
 """The share of the way by which `momentum_pull.py` moves a worker's momentum."""
-GROWTH = 0.35
+LR_EXPONENT = 0.35
 """With the momentum pull, n workers have the outer learning rate n^GROWTH."""
 MOST_OUTER_LR = 2.0
 """The limit of that rate, beyond which training can diverge."""
-FEW_ROUNDS = 24
+MIN_ROUNDS_FOR_LONG_STEPS = 24
 """A run with fewer rounds has no time to correct long outer steps."""
-GROWTH_IN_FRAGMENTS = 0.27
+LR_EXPONENT_IN_FRAGMENTS = 0.27
 """The exponent of n in a run with fragments."""
-GROWTH_IF_ISOTROPIC = 0.6
+LR_EXPONENT_IF_ISOTROPIC = 0.6
 """The exponent if the mean is made *isotropic*: the singular values of each matrix are made about equal."""
 MOST_OUTER_LR_IN_FRAGMENTS = 1.8
-MOMENTUM = 0.5
+OUTER_MOMENTUM = 0.5
 """The outer momentum in a run with fragments."""
 STRIP_WIDTH = 256
 """Wider matrices are made isotropic in strips. Narrower strips would take float64 on a GPU too, which most cards do slowly."""
-MANY = 8
-"""From about so many senders on, the outer step follows ``AMONG_MANY``."""
-MOST_MEASURED = 32
+MANY_SENDERS = 8
+"""From about so many senders on, the outer step follows ``LR_AND_MOMENTUM_FOR_MANY``."""
+MAX_MEASURED_SENDERS = 32
 """The largest number of senders that was measured. The rate stops growing there."""
-AMONG_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
+LR_AND_MOMENTUM_FOR_MANY = {Steps.NORMALISED: (2.8, 0.4), Steps.ISOTROPIC: (2.3, 0.3)}
 """The outer learning rate of matrices and the momentum, for eight senders."""
-GROWTH_AMONG_MANY = 0.18
+LR_EXPONENT_FOR_MANY = 0.18
 """The exponent by which that rate grows with more senders."""
-SHORT_ROUND = 16
+MAX_PERIOD_FOR_ISOTROPIC = 16
 """In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
 FEWEST_STEPS_TO_REFINE = 256
 """Refined steps make less progress at first, and a shorter run ends before they catch up. This holds for ``auto``."""
@@ -53,12 +53,12 @@ FEWEST_STEPS_TO_REFINE = 256
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:
     """Returns the default outer step of a run without fragments. ``pulls``: whether it has the momentum pull."""
     if pulls:
-        return OuterStep(lr=min(senders**GROWTH, MOST_OUTER_LR))
+        return OuterStep(lr=min(senders**LR_EXPONENT, MOST_OUTER_LR))
     return OuterStep(nesterov=True)
 
 
 def has_adapters(layout: Layout) -> bool:
-    return any("lora_" in unit.name for unit in layout.units)
+    return any("lora_" in param.name for param in layout.params)
 
 
 def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | None, adapters: bool) -> OuterStep:
@@ -71,13 +71,13 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
     """
     if senders <= 1:
         return OuterStep(nesterov=True)
-    has_many_rounds = total_steps is None or total_steps >= FEW_ROUNDS * period
-    if senders > MANY - 1 and has_many_rounds and not adapters and steps in AMONG_MANY:
-        return _among_many(senders, steps)
+    has_many_rounds = total_steps is None or total_steps >= MIN_ROUNDS_FOR_LONG_STEPS * period
+    if senders > MANY_SENDERS - 1 and has_many_rounds and not adapters and steps in LR_AND_MOMENTUM_FOR_MANY:
+        return _for_many_senders(senders, steps)
     isotropic = has_many_rounds and steps is Steps.NORMALISED
-    growth = GROWTH_IF_ISOTROPIC if isotropic else GROWTH_IN_FRAGMENTS
-    lr = min(max(senders, 2) ** growth, MOST_OUTER_LR_IN_FRAGMENTS)
-    momentum = MOMENTUM if has_many_rounds and not adapters else 0.0
+    exponent = LR_EXPONENT_IF_ISOTROPIC if isotropic else LR_EXPONENT_IN_FRAGMENTS
+    lr = min(max(senders, 2) ** exponent, MOST_OUTER_LR_IN_FRAGMENTS)
+    momentum = OUTER_MOMENTUM if has_many_rounds and not adapters else 0.0
     return OuterStep(lr, momentum, nesterov=True, isotropic=isotropic, strip_width=STRIP_WIDTH if isotropic else None)
 
 
@@ -86,21 +86,21 @@ def for_refined(senders: float, period: int, total_steps: int | None, adapters: 
 
     Without a momentum, they tolerate a higher rate.
     """
-    if not 1 < senders <= MANY - 1:
+    if not 1 < senders <= MANY_SENDERS - 1:
         return for_fragments(senders, Steps.NORMALISED, period, total_steps, adapters)
     outer = for_fragments(senders, Steps.ISOTROPIC, period, total_steps, adapters)
     if not outer.momentum:
-        return replace(outer, lr=min(max(senders, 2) ** GROWTH_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS))
-    return replace(outer, isotropic=True, strip_width=STRIP_WIDTH) if period <= SHORT_ROUND else outer
+        return replace(outer, lr=min(max(senders, 2) ** LR_EXPONENT_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS))
+    return replace(outer, isotropic=True, strip_width=STRIP_WIDTH) if period <= MAX_PERIOD_FOR_ISOTROPIC else outer
 
 
-def _among_many(senders: float, steps: Steps) -> OuterStep:
+def _for_many_senders(senders: float, steps: Steps) -> OuterStep:
     """Returns the default outer step for about eight senders or more.
 
     The mean of many deltas is far from isotropic, even with Muon. Once it is made isotropic, matrices tolerate a higher rate, but
     vectors do not. Convolutions and stacked matrices are not made isotropic, and keep the rate of few senders.
     """
-    lr, momentum = AMONG_MANY[steps]
-    lr *= (min(senders, MOST_MEASURED) / MANY) ** GROWTH_AMONG_MANY
+    lr, momentum = LR_AND_MOMENTUM_FOR_MANY[steps]
+    lr *= (min(senders, MAX_MEASURED_SENDERS) / MANY_SENDERS) ** LR_EXPONENT_FOR_MANY
     others = 1.0, MOST_OUTER_LR_IN_FRAGMENTS  # the rates of vectors, and of tensors with more than two axes
     return OuterStep(lr, momentum, nesterov=True, isotropic=True, strip_width=STRIP_WIDTH, other_lrs=others)

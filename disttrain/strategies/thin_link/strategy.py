@@ -31,7 +31,7 @@ from torch.optim import Optimizer
 
 from disttrain.compression import EF14, LowBit, ScaledSign
 from disttrain.compression.compressed_mean import CompressedMean
-from disttrain.compression.vector_passes import pieces
+from disttrain.compression.vector_passes import chunks
 from disttrain.core.parameters import Layout
 from disttrain.optim import Muon
 from disttrain.optim.muon import OrthogonalMomentum
@@ -155,7 +155,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
                 raise ValueError(f"strategy.momentum_pull is for disttrain's Muon and COSMOS, not for {name}: remove it")
         elif may_pull:
             pull = MomentumPull(optimizer, self)
-            if pull.places:
+            if pull.locations:
                 self._pulls.append(pull)
         self._fit_to_the_optimizer()
 
@@ -193,7 +193,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         if self.config.momentum_pull:
             return float(self.config.momentum_pull)
         pulls_by_default = isinstance(self._pulls[0].optimizer, Muon) or bool(self.refines)
-        return defaults.PULL if pulls_by_default else 0.0
+        return defaults.MOMENTUM_PULL_SHARE if pulls_by_default else 0.0
 
     def _fit_outer(self, number: int) -> None:
         """Fits the outer step to the senders of a fragment's exchange, unless the user has set a part of it."""
@@ -329,17 +329,17 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     def _note_peak(self, number: int, mean: Tensor) -> None:
         """Records the size of a mean, by which the last exchanges of the run decide when to stop."""
         low, high = mean.aminmax()  # a norm might round differently on another host, and drain() would hang
-        self._last_peak[:, number] = self.world.site.max(torch.maximum(-low, high))
+        self._last_peak[:, number] = self.world.shard_group.max(torch.maximum(-low, high))
         self._highest_peak[:, number].clamp_(min=self._last_peak[:, number])
 
     def _move_workers(self, fragment: Fragment, sent: Tensor, direction: Tensor, apart: list[int]) -> None:
         """Adds D − αD̄ to the workers' parameters, except in the rows that stay ``apart`` from the anchor."""
-        for piece in pieces(sent, fragment.layout.d):  # all at once would need another copy of the model
-            shift = sent[:, piece].to(self.dtype, copy=True).sub_(direction[:, piece], alpha=self.outer.lr)
+        for chunk in chunks(sent, fragment.layout.d):  # all at once would need another copy of the model
+            shift = sent[:, chunk].to(self.dtype, copy=True).sub_(direction[:, chunk], alpha=self.outer.lr)
             for row in apart:
                 shift[row].zero_()
             for x in map(fragment.of, self._refined.moved):
-                x[:, piece].add_(shift.to(x.device))
+                x[:, chunk].add_(shift.to(x.device))
 
     def _overshoots(self, fragment: Fragment, mean: Tensor) -> bool:
         return self._overshoot.detect(fragment.number, self.part.sample(fragment, mean, sampled), self.outer.lr)
@@ -348,8 +348,8 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         """Moves the compression errors of long deltas into the workers' models. As errors, they would decay too soon."""
         compressed = self._means[fragment.number]
         for x in map(fragment.of, self._refined.moved):
-            for unit in compressed.layout.units:
-                unit.flat(x).sub_(compressed.memory.of(unit)["error"].to(x.device))
+            for param in compressed.layout.params:
+                param.flat(x).sub_(compressed.memory.of(param)["error"].to(x.device))
         compressed.forget_errors()
 
     def _reset_to_anchor(self, fragment: Fragment) -> None:
@@ -451,7 +451,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     def settle(self) -> None:
         super().settle()
         if self.may_retime:  # exchanges of an earlier delay may be in flight
-            self._pending.settle(waits=self.backlog is None, site=self.world.site)
+            self._pending.settle(waits=self.backlog is None, shard_group=self.world.shard_group)
 
     @property
     def description(self) -> str:

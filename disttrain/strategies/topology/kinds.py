@@ -10,7 +10,7 @@ Finite-time Convergence", arXiv 2305.11420. Three constructions build on each ot
 
 1. *Hyper-hypercube*, if n's prime factors are all ≤ k + 1: write n = f₁ f₂ ⋯ with the fewest factors ≤ k + 1, number the
    workers in that mixed radix, and let round r take the mean of workers that differ in digit r only.
-2. *Simple base graph*, for every n: write n in base k + 1, as Σ a_l (k+1)^(p_l) with digits a_l > 0 at falling places p_l.
+2. *Simple base graph*, for every n: write n in base k + 1, as Σ a_l (k+1)^(p_l) with digits a_l > 0 at falling positions p_l.
    Each term gives a block V_l of workers, which consists of a_l sub-blocks of (k+1)^(p_l) workers.
 
    - First, hyper-hypercubes inside all blocks give every worker its block's mean.
@@ -235,10 +235,10 @@ def drawn(keys: Tensor, k: int, m: int) -> Tensor:
     """
     draws = random.bits(keys, k)
     chosen = torch.empty(len(keys), k, dtype=torch.int64, device="cpu")
-    for place, last in enumerate(range(m - k, m)):
-        one = draws[:, place] % (last + 1)
-        taken = (chosen[:, :place] == one[:, None]).any(1)
-        chosen[:, place] = torch.where(taken, last, one)
+    for index, last in enumerate(range(m - k, m)):
+        one = draws[:, index] % (last + 1)
+        taken = (chosen[:, :index] == one[:, None]).any(1)
+        chosen[:, index] = torch.where(taken, last, one)
     return chosen
 
 
@@ -265,14 +265,14 @@ def simple_base_rounds(workers: Ints, k: int) -> Rounds:
 def _meeting_round(blocks: Sequence[Ints], last: Sequence[Rounds], t: int, k: int) -> Links:
     """Block t meets all later blocks, while blocks before it do their ``last`` rounds; the final block has nobody to meet."""
     parts = []
-    for place, block in enumerate(blocks[: t + 1]):
-        is_final = place == len(blocks) - 1
-        if place == t and not is_final:
+    for index, block in enumerate(blocks[: t + 1]):
+        is_final = index == len(blocks) - 1
+        if index == t and not is_final:
             parts.append(meeting(block, np.concatenate([later.ravel() for later in blocks[t + 1 :]]), k))
-        elif last[place]:
+        elif last[index]:
             # A block begins its last rounds one round after its meeting. The final block meets nobody, so it begins at once.
-            begins_at = place if is_final else place + 1
-            parts.append(last[place][(t - begins_at) % len(last[place])])
+            begins_at = index if is_final else index + 1
+            parts.append(last[index][(t - begins_at) % len(last[index])])
     return together(parts)
 
 
@@ -314,14 +314,14 @@ def side_by_side(sequences: Sequence[Rounds]) -> Rounds:
 
 
 def blocks_by_digit(workers: Ints, base: int) -> list[Ints]:
-    """Cuts the workers by the digits of their number: for each digit a > 0 at place p, ``[a, base^p]``; larger places first."""
+    """Cuts the workers by the digits of their number: ``[a, base^p]`` for each digit a > 0 at position p, from the left."""
     blocks = []
     start = 0
-    for place in reversed(range(len(workers).bit_length())):
-        digit = len(workers) // base**place % base
+    for position in reversed(range(len(workers).bit_length())):
+        digit = len(workers) // base**position % base
         if digit:
-            blocks.append(workers[start : start + digit * base**place].reshape(digit, -1))
-            start += digit * base**place
+            blocks.append(workers[start : start + digit * base**position].reshape(digit, -1))
+            start += digit * base**position
     return blocks
 
 

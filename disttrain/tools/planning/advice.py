@@ -88,7 +88,7 @@ def one_more(situation: ForecastInputs) -> str:
 def coordinator(situation: ForecastInputs) -> str:
     """Returns the line on the bytes that a coordinator saves. It is empty unless an elastic run would gain by one."""
     compressor = ThinLinkConfig().compressor  # the default, which sends the signs of a delta
-    sizes = [unit.numel for unit in situation.layout.units]
+    sizes = [param.numel for param in situation.layout.params]
     payload, mean = (sum(map(each.payload_bytes, sizes)) for each in (compressor, compressor_of_mean(compressor)))
     gathered = (len(situation.workers) - 1) * payload
     if gathered < WORTH_A_COORDINATOR * mean:

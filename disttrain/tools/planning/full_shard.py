@@ -69,7 +69,7 @@ def with_seconds(
 def _seconds_of_a_pass(situation: ForecastInputs, in_forward: float, in_backward: float) -> float:
     """No computing hides the first and the last message of a pass, which have at least the largest parameter."""
     layout = situation.layout
-    exposed = max(unit.numel for unit in layout.units) / layout.numel
+    exposed = max(param.numel for param in layout.params) / layout.numel
     a_pass = situation.compute_seconds / situation.passes
     backward = situation.backward_share * a_pass
     seconds = 0.0
@@ -82,7 +82,7 @@ def _seconds_of_a_pass(situation: ForecastInputs, in_forward: float, in_backward
 def _row_bytes(compressor: Compressor, situation: ForecastInputs) -> int:
     """Returns the bytes of one process's shards, if all parameters are planned as one block."""
     num_hosts = len(situation.workers)
-    shapes = [unit.shape or (1,) for unit in situation.layout.units]
+    shapes = [param.shape or (1,) for param in situation.layout.params]
     sizes = [divided(shape[0], num_hosts * situation.devices) * prod(shape[1:]) for shape in shapes]
     offsets = accumulate(sizes, initial=0)
     row = tuple(Range(offset, size, shape, head=0) for size, shape, offset in zip(sizes, shapes, offsets, strict=False))

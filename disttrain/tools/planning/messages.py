@@ -5,7 +5,7 @@ from disttrain.compression.compact_error import COMPACT_KINDS, error_bytes
 from disttrain.compression.grouped_mean import group_wire_bytes
 from disttrain.compression.stacks import LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS
 from disttrain.compression.tiles.plan import message_entries
-from disttrain.compression.vector_passes import OTHER_PIECES
+from disttrain.compression.vector_passes import CHUNK_ENTRIES_ELSEWHERE
 from disttrain.core.parameters import Layout
 from disttrain.driver.routes.gradient_jobs import least_entries
 from disttrain.strategies.auto.compressing import Senders, sends_tiles
@@ -64,9 +64,9 @@ def times_as_many_bytes(config: StrategyConfig, layout: Layout, small: Layout, n
         sent = group_wire_bytes(config, layout, num_parts_of(config, host), senders)
         return sent / group_wire_bytes(config, small, group_size_of(config, host), senders)
     if isinstance(compressor := getattr(config, "compressor", None), PowerSGD):  # its bytes grow with rows + columns
-        return compressor.wire_bytes(layout.units, 2) / compressor.wire_bytes(small.units, 2)
+        return compressor.wire_bytes(layout.params, 2) / compressor.wire_bytes(small.params, 2)
     if isinstance(compressor, RowColumn):  # its scales weigh less in large matrices
-        sent, rehearsed = (sum(compressor.bytes_for(unit.shape) for unit in each.units) for each in (layout, small))
+        sent, rehearsed = (sum(compressor.bytes_for(param.shape) for param in each.params) for each in (layout, small))
         return sent / rehearsed
     return layout.numel / small.numel
 
@@ -82,9 +82,9 @@ def bucket_bytes(config: CompressedConfig, layout: Layout) -> int:
     """Returns the memory that a worker in no group needs to exchange its largest bucket: payloads, new states, and coding."""
     if sends_tiles(config):  # it has messages of its own
         return CODING_BYTES * min(layout.numel, message_entries(layout.numel, num_parts=1, num_servers=1, is_sharded=False))
-    entries = min(layout.numel, least_entries(layout) + max(unit.numel for unit in layout.units))
+    entries = min(layout.numel, least_entries(layout) + max(param.numel for param in layout.params))
     is_low_rank = isinstance(config.compressor, PowerSGD)  # its factors are small, and their product is not
     payloads = 4 * (entries if is_low_rank else config.compressor.payload_bytes(entries))
     kinds = set(config.feedback.local + config.feedback.shared)
     new_states = sum(error_bytes((entries,)) if kind in COMPACT_KINDS else 4 * entries for kind in kinds)
-    return payloads + new_states + PIECE_BYTES * min(entries, OTHER_PIECES)
+    return payloads + new_states + PIECE_BYTES * min(entries, CHUNK_ENTRIES_ELSEWHERE)

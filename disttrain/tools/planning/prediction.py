@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.auto.timeline import (
     BACKWARD_SHARE,
     ComputeEvent,
@@ -116,8 +116,8 @@ def stand_in(layout: Layout) -> Layout:
     numel = STAND_IN_WIDTH**2
     if layout.numel <= STAND_IN_LAYERS * numel:
         return layout
-    units = (Unit(f"layers.{each}.weight", (STAND_IN_WIDTH,) * 2, each * numel) for each in range(STAND_IN_LAYERS))
-    return Layout(tuple(units), STAND_IN_LAYERS * numel)
+    params = (ParameterSlice(f"layers.{each}.weight", (STAND_IN_WIDTH,) * 2, each * numel) for each in range(STAND_IN_LAYERS))
+    return Layout(tuple(params), STAND_IN_LAYERS * numel)
 
 
 @torch.no_grad()
@@ -141,7 +141,7 @@ def rehearse(
         overlap: the share of a step in which these appear.
     """
     stage = EventRecordingWorld.of_hosts(num_workers, host)
-    portions = portions or portions_of(buckets(layout.units), layout)
+    portions = portions or portions_of(buckets(layout.params), layout)
     strategy.context.total_steps = steps
     strategy.begin(x, layout, stage)
     engine = round_engine_of(strategy)
@@ -184,11 +184,11 @@ def _reduce(
         stage.events.append(ComputeEvent(1.0))
         return
     stage.events.append(ComputeEvent(1 - overlap))
-    parts = [unit.flat(gradients) for unit in strategy.layout.units]
+    parts = [param.flat(gradients) for param in strategy.layout.params]
     if strategy.gradients is None:
         flight = lane.start(lane.mean, torch.cat(parts, dim=1))
     else:
-        flight = strategy.gradients.start(strategy.reduce, strategy.layout.units, parts)
+        flight = strategy.gradients.start(strategy.reduce, strategy.layout.params, parts)
     whole = stage.events.pop()
     assert isinstance(whole, SendEvent)
     stage.events.extend(in_portions(whole, portions, overlap))
@@ -199,7 +199,7 @@ def _reduce_late(strategy: Strategy, gradients: Tensor, events: list[Event], num
     """Starts the exchange after the step. Each of its messages pays the latency."""
     events.append(ComputeEvent(1.0))
     first = len(events)
-    strategy.reduce(strategy.layout.units, [unit.flat(gradients) for unit in strategy.layout.units])
+    strategy.reduce(strategy.layout.params, [param.flat(gradients) for param in strategy.layout.params])
     for place, event in enumerate(events[first:], first):
         if isinstance(event, SendEvent):
             events[place] = event._replace(hops=event.hops * num_messages)

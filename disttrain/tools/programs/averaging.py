@@ -23,7 +23,7 @@ from disttrain.core.following_defaults import notices_of
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.driver.ddp.switches import own_hook_of
-from disttrain.driver.full_shard.blocks import has_replicas
+from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
 from disttrain.driver.gain import OwnExchange
 from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes

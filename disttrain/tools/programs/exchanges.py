@@ -23,7 +23,7 @@ from disttrain.core.dtensors import reshard
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrap
-from disttrain.driver.full_shard.blocks import has_replicas
+from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.driver.sharded import unused
 from disttrain.integrations.comm_hook import CommHookState, LossScale, comm_hook, follow_the_scale

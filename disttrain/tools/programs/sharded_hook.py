@@ -23,8 +23,8 @@ from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import divide
 from disttrain.worlds.same_start import make_equal
-from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
 OTHER_MESH = (
     "FSDP has replicas of the model, and its mesh has further axes or only some of the processes, as with tensor or pipeline "
@@ -53,10 +53,10 @@ def hook_into_shards(module: nn.Module, config: StrategyConfig, undo: ExitStack)
     prepare_gloo()
     everybody = TorchWorld(device=_device_of(module))
     groups = divide(everybody, meshes_of_all(everybody, module, seed=0), WAIT_FOR_THE_LEADER)
-    world = SiteWorld(ShardGroup(groups.site), groups.leaders, everybody.device, groups.peers)
+    world = ShardedWorld(ShardGroup(groups.shard_group), groups.leaders, everybody.device, groups.peers)
     world.once(lambda outer: handshake_for_attach(outer, None, config, steps=None, seed=0))
     with users_mistakes():
-        part = part_for(module, config, world.site, has_peers=True)
+        part = part_for(module, config, world.shard_group, has_peers=True)
         strategy = config.build()
         strategy.context.find_unused_parameters = True  # FSDP allows them without being told
         begin_on_a_part(module, strategy, part, world)

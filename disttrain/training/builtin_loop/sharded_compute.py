@@ -21,18 +21,18 @@ from disttrain.tasks.data.base import Corpus, Task
 from disttrain.tasks.objectives.base import Objective
 from disttrain.training.builtin_loop.compute import AddPass, Batch, Compute, loss_of
 from disttrain.training.builtin_loop.passes import Loss, PassSize
-from disttrain.worlds.site_group import ShardGroup
+from disttrain.worlds.shard_group import ShardGroup
 
 
 class ShardedCompute(Compute):
-    """Computes in one process of a ``site``, over whose ``mesh`` the model is sharded. All processes must make the same calls."""
+    """Computes in one process of a ``shard_group``, whose ``mesh`` shards the model. All processes must make the same calls."""
 
-    def __init__(self, device: torch.device, site: ShardGroup, mesh: Any) -> None:
+    def __init__(self, device: torch.device, shard_group: ShardGroup, mesh: Any) -> None:
         super().__init__(device)
-        self._site, self._mesh = site, mesh
+        self._shard_group, self._mesh = shard_group, mesh
 
     def check(self, corpus: Corpus) -> None:
-        if self._site.any(self._site.from_leader(lambda: corpus.fingerprint) != corpus.fingerprint):
+        if self._shard_group.any(self._shard_group.from_leader(lambda: corpus.fingerprint) != corpus.fingerprint):
             raise UserError(
                 "the processes of a sharded worker have different data: give their hosts the same files and tokenizer"
             )
@@ -44,7 +44,7 @@ class ShardedCompute(Compute):
             return module
 
         seed_model(config.training.seed)
-        return build_sharded(build, self._mesh, self._site.group)
+        return build_sharded(build, self._mesh, self._shard_group.group)
 
     def passes(
         self, attached: Attachment, objective: Objective, precision: Precision, size: PassSize, scaler: torch.amp.GradScaler
@@ -56,18 +56,18 @@ class ShardedCompute(Compute):
             with attached.world.traffic.during("compute", "forward and backward"):
                 batch, weight, total = self._own_rows(objective, inputs, targets)
                 loss = loss_of(objective, precision, self.device)(attached.module, *batch) * (weight / (total or 1) / divisor)
-                (loss * self._site.size).backward()  # type: ignore[no-untyped-call]  # FSDP takes the processes' mean
+                (loss * self._shard_group.size).backward()  # type: ignore[no-untyped-call]  # FSDP takes the processes' mean
                 return loss.detach()
 
         return add_pass
 
     def whole_loss(self, own: Tensor) -> Tensor:
-        return self._site.sum(own)
+        return self._shard_group.sum(own)
 
     def probed_loss(self, objective: Objective, precision: Precision) -> Loss:
         def loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
             batch, weight, total = self._own_rows(objective, inputs, targets)
-            return loss_of(objective, precision, self.device)(model, *batch) * (self._site.size * weight / (total or 1))
+            return loss_of(objective, precision, self.device)(model, *batch) * (self._shard_group.size * weight / (total or 1))
 
         return loss
 
@@ -80,10 +80,14 @@ class ShardedCompute(Compute):
 
     def _own_rows(self, objective: Objective, inputs: Tensor, targets: Tensor) -> tuple[Batch, float, float]:
         """Returns this process's part of a batch, the weight of that part, and the weight of the whole batch."""
-        parts = list(zip(inputs.tensor_split(self._site.size), targets.tensor_split(self._site.size), strict=True))
+        parts = list(zip(inputs.tensor_split(self._shard_group.size), targets.tensor_split(self._shard_group.size), strict=True))
         weights = [objective.weight(each) if len(each) else 0 for _, each in parts]
-        own = weights[self._site.rank]
-        return parts[self._site.rank if own else weights.index(max(weights))], own, sum(weights)  # the mean of nothing is NaN
+        own = weights[self._shard_group.rank]
+        return (
+            parts[self._shard_group.rank if own else weights.index(max(weights))],
+            own,
+            sum(weights),
+        )  # the mean of nothing is NaN
 
     def _measure(
         self, objective: Objective, module: nn.Module, precision: Precision, batch: Batch
@@ -93,5 +97,5 @@ class ShardedCompute(Compute):
         with precision.autocast(self.device.type):
             measured = objective.evaluate(module, *rows)
         own = [weight * float(each) if weight else 0.0 for each in measured.values()]
-        sums = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu"))
+        sums = self._shard_group.sum(torch.tensor(own, dtype=torch.float64, device="cpu"))
         return total, dict(zip(measured, sums.tolist(), strict=True))

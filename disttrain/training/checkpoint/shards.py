@@ -2,7 +2,7 @@
 
 A *part* has the process's shards of the parameters and of the optimizer's state. It also has its *pieces*: the strategy's state
 for the parameters or shards that it owns. The rest of the strategy's state, the *small state*, is equal in all processes. In this
-file, a ``Snapshot`` is the content of a checkpoint, and ``site`` is the group of the worker's processes.
+file, a ``Snapshot`` is the content of a checkpoint, and ``shard_group`` is the group of the worker's processes.
 
 A reader memory-maps all parts, and touches only what it needs. torch's own distributed checkpoints would do that too, but their
 metadata are pickled.
@@ -41,7 +41,7 @@ from disttrain.training.checkpoint.state import (
     restore_generators,
 )
 from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Manifest, Snapshot, part_file, read, write
-from disttrain.worlds.site_group import ShardGroup, Value
+from disttrain.worlds.shard_group import ShardGroup, Value
 
 Part = dict[str, Any]
 NOT_BY_ROWS = (
@@ -50,27 +50,27 @@ NOT_BY_ROWS = (
 )
 
 
-def failing_together(site: ShardGroup, act: Callable[[], Value]) -> Value:
+def failing_together(shard_group: ShardGroup, act: Callable[[], Value]) -> Value:
     """Calls ``act`` in all processes of a worker. If it raises a UserError in any, all raise that, and so stay in step."""
     results, complaint = [], ""
     try:
         results.append(act())
     except UserError as error:
-        complaint = f"in process {site.rank}, {error}"
-    complaints = site.collect(complaint)
-    if first := site.from_leader(lambda: next(filter(None, complaints), "")):
+        complaint = f"in process {shard_group.rank}, {error}"
+    complaints = shard_group.collect(complaint)
+    if first := shard_group.from_leader(lambda: next(filter(None, complaints), "")):
         raise UserError(first)
     return results[0]
 
 
 class CheckpointParts:
-    """Writes and reads one process's part of a checkpoint. All processes of the ``site`` must make the same calls.
+    """Writes and reads one process's part of a checkpoint. All processes of the ``shard_group`` must make the same calls.
 
     The training loop's thread calls both methods. The background thread of a save begins after the parts are written.
     """
 
-    def __init__(self, attached: Attachment, site: ShardGroup) -> None:
-        self._attached, self._module, self._site = attached, attached.module, site
+    def __init__(self, attached: Attachment, shard_group: ShardGroup) -> None:
+        self._attached, self._module, self._shard_group = attached, attached.module, shard_group
         assert isinstance(attached.weights, ShardedWeights)
         self.weights = attached.weights
         self._optimizer = OptimizerState(attached)
@@ -80,7 +80,7 @@ class CheckpointParts:
 
     def _why_no_resuming(self) -> str:
         """Returns why :meth:`read`, which joins and cuts shards by rows, cannot serve the module; empty if it can."""
-        if self._site.size == 1:
+        if self._shard_group.size == 1:
             return ""
         base = left_out(self._module)
         for name, parameter in self._module.named_parameters():
@@ -91,13 +91,13 @@ class CheckpointParts:
 
     def write(self, paths: Sequence[Path]) -> None:
         """Writes this process's part. If any process fails, the leader raises the first OSError, and all a UserError."""
-        part, path, failure = failing_together(self._site, self._capture), paths[self._site.rank], []
+        part, path, failure = failing_together(self._shard_group, self._capture), paths[self._shard_group.rank], []
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             write(path, part)
         except OSError as error:
             failure = [error.errno, error.strerror, error.filename]
-        for each in filter(None, self._site.collect(failure)):
+        for each in filter(None, self._shard_group.collect(failure)):
             raise OSError(*each)
 
     def _capture(self) -> Part:
@@ -112,7 +112,7 @@ class CheckpointParts:
             "sharded": {
                 number: [key for key in state if is_sharded(state[key])] for number, state in state_dict["state"].items()
             },
-            "strategy": self.weights.pieces(),
+            "strategy": self.weights.parameter_states(),
             "process": self._attached.route.process_state(),
             "buffers": buffers,
             "generators": generator_state(self._attached.strategy.x.device),
@@ -122,7 +122,7 @@ class CheckpointParts:
     def read(self, paths: Sequence[Path], is_of_this_worker: bool, adopts: bool = False) -> None:
         if self._obstacle:
             raise UserError(self._obstacle)
-        parts, rank = [read(path, lazily=True) for path in paths], self._site.rank
+        parts, rank = [read(path, lazily=True) for path in paths], self._shard_group.rank
         self.weights.reshard()
         self._read_model(parts)
         self._read_optimizer(parts)
@@ -140,13 +140,17 @@ class CheckpointParts:
             if not (adopts and name.startswith(SERVER_ERROR)):
                 saved.setdefault(name, []).append(piece)
         strategy = self._attached.strategy
-        own = self.weights.own_pieces(saved)
+        own = self.weights.own_parameter_states(saved)
         if adopts and not strategy.replicated:
-            restore_states(strategy, own, lambda: self.weights.pieces(with_local=False), only_what_fits=True)
+            restore_states(strategy, own, lambda: self.weights.parameter_states(with_local=False), only_what_fits=True)
             return
-        live = {name: each for name, each in self.weights.pieces().items() if name in own or not name.startswith(SERVER_ERROR)}
+        live = {
+            name: each
+            for name, each in self.weights.parameter_states().items()
+            if name in own or not name.startswith(SERVER_ERROR)
+        }
         restore_states(strategy, own, lambda: live, OTHER_STRATEGY)
-        self.weights.take_pieces(live, saved)
+        self.weights.restore_parameter_states(live, saved)
 
     def _read_model(self, parts: Sequence[Part]) -> None:
         live, stored = dict(self._module.named_parameters()), parts[0]["model"].keys()
@@ -184,7 +188,7 @@ class CheckpointParts:
         if (shape := [sum(map(len, shards)), *shards[0].shape[1:]]) != list(like.shape):
             raise UserError(f"the checkpoint is {OTHER_MODEL}: {name} is {list(like.shape)} here, and {shape} in it")
         own = shard_of(like)
-        first = self._site.rank * -(-len(like) // self._site.size) if is_sharded(like) else 0
+        first = self._shard_group.rank * -(-len(like) // self._shard_group.size) if is_sharded(like) else 0
         rows = []
         for shard in shards:
             rows.append(shard[max(first, 0) : max(first + len(own), 0)])
@@ -196,13 +200,13 @@ class CheckpointParts:
 class ShardedState(TrainingState):
     """The state of a sharded worker, in one of its processes. Its snapshots hold the small state, and name the part files."""
 
-    def __init__(self, attached: Attachment, kept: KeptObjects, site: ShardGroup) -> None:
+    def __init__(self, attached: Attachment, kept: KeptObjects, shard_group: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
-        self._site, self._parts = site, CheckpointParts(attached, site)
-        self._names = [part_file(self._worker, f"{process:05d}") for process in range(site.size)]
+        self._shard_group, self._parts = shard_group, CheckpointParts(attached, shard_group)
+        self._names = [part_file(self._worker, f"{process:05d}") for process in range(shard_group.size)]
 
     def check_the_optimizer(self) -> None:
-        failing_together(self._site, super().check_the_optimizer)
+        failing_together(self._shard_group, super().check_the_optimizer)
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         self._attached.settle()  # brings the exchanges in flight into the strategy's state
@@ -210,7 +214,7 @@ class ShardedState(TrainingState):
             "worker": self._worker,
             "parts": self._names,
             "counts": asdict(self._attached.counts),
-            "kept": failing_together(self._site, self._kept.capture),  # the objects given to `run.keep()`
+            "kept": failing_together(self._shard_group, self._kept.capture),  # the objects given to `run.keep()`
             "driver": self._attached.own_state(),
             "strategy": self._parts.weights.small_state(),
         }

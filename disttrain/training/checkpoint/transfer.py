@@ -15,7 +15,7 @@ from disttrain.core.log import logger
 from disttrain.training.checkpoint.store import CheckpointError, verify
 from disttrain.worlds import World
 from disttrain.worlds.one_sender import sent_by
-from disttrain.worlds.site_group import Value
+from disttrain.worlds.shard_group import Value
 
 PIECE_BYTES = 2**23
 """All workers meet after each piece, so none waits longer than a piece takes."""

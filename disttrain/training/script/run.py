@@ -152,8 +152,8 @@ class Run(Session):
     @property
     def part(self) -> tuple[int, int]:
         """This process's index and the number of parts, such as ``(1, 3)``, for a script that divides one data set itself."""
-        parts, site = self.world.num_parts, self.world.site
-        return self.rank + parts * site.rank, parts * site.size  # so workers may have unlike numbers of processes
+        parts, shard_group = self.world.num_parts, self.world.shard_group
+        return self.rank + parts * shard_group.rank, parts * shard_group.size  # so workers may have unlike numbers of processes
 
     def _fail_without_finish(self) -> None:
         """Runs at exit, and fails a script that has trained without calling :meth:`finish`, unless an error has ended it."""
@@ -238,7 +238,7 @@ class Run(Session):
         Args:
             value: this process's number, or a tensor with one element.
         """
-        own = self.world.site.sum(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")) / self.num_processes
+        own = self.world.shard_group.sum(torch.tensor([[float(value)]], dtype=torch.float64, device="cpu")) / self.num_processes
         return float(self.world.mean(own))
 
     def validated(self, loss: Tensor | float, samples: int) -> float:
@@ -302,7 +302,7 @@ class Run(Session):
 
     def _meet_the_other_shards(self) -> None:
         """Waits for the processes with which this one shares a model. If they train on, FSDP hangs, and says nothing of why."""
-        if self.world.site.size == 1 or self.step >= self.stopping.at:
+        if self.world.shard_group.size == 1 or self.step >= self.stopping.at:
             return
         text = (
             f"a process has left its loop after {self.step} of {self.stopping.at} steps, and others that share its sharded model "
@@ -311,7 +311,7 @@ class Run(Session):
         reminder = threading.Timer(waiting.WARN_AFTER_SECONDS, logger.warning, [text])
         reminder.start()
         try:
-            self.world.site.any(False)
+            self.world.shard_group.any(False)
         finally:
             reminder.cancel()
 

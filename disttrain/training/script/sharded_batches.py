@@ -1,7 +1,7 @@
 """The batches that ``run.shard()`` gives each process of a script under FSDP.
 
 A step's global batch is divided three times: among the ``world.size`` workers, into a worker's micro-batches (*passes*), and
-among the ``world.site.size`` processes of that worker. Every process computes its own indices, without communication.
+among the ``world.shard_group.size`` processes of that worker. Every process computes its own indices, without communication.
 """
 
 from collections.abc import Iterator, Mapping
@@ -20,7 +20,7 @@ def check_data(session: Session, data: Any) -> None:
     """Raises a UserError unless ``data`` can be indexed, and a worker's processes can share each micro-batch equally."""
     if isinstance(data, IterableDataset | DataLoader) or not hasattr(data, "__len__"):
         raise UserError("under training.sharding=fsdp, run.shard() needs a data set with a length: divide others by run.part")
-    training, size = session.config.training, session.world.site.size
+    training, size = session.config.training, session.world.shard_group.size
     if (samples := training.batch_size // session.world.size // training.gradient_accumulation) % size:
         raise UserError(f"a pass has {samples} samples, which {size} processes cannot share equally: change training.batch_size")
     # All workers get equal batches here, so a config that sets their shares by hand is an error.
@@ -47,4 +47,4 @@ def _indices(session: Session, length: int, first_step: int) -> Iterator[list[in
     for step in count(first_step):
         start = step * (worker_batch_size if training.own_data else training.batch_size) + position * worker_batch_size
         for samples in order.line(start, start + worker_batch_size).chunk(training.gradient_accumulation):
-            yield samples.chunk(world.site.size)[world.site.rank].tolist()
+            yield samples.chunk(world.shard_group.size)[world.shard_group.rank].tolist()

@@ -57,7 +57,7 @@ class Checkpoints:
         self.state = state
         every, timeout = self._config.checkpoint.every, self._config.launch.timeout
         world = self._world
-        tally = Tally(world.rank, world.size) if world.size > 1 and not world.elastic and world.site.is_leader else None
+        tally = Tally(world.rank, world.size) if world.size > 1 and not world.elastic and world.shard_group.is_leader else None
         self.saving = Saving(store, stopping, every, timeout, self._capture, results.warn_locally, tally)
 
     def takes_part(self) -> bool:
@@ -83,10 +83,13 @@ class Checkpoints:
         attached, strategy = self._attached, self._attached.strategy
         if self._world.elastic and strategy.one_result:  # the guards keep its anchor sound
             return True
-        site, trained = self._world.site, (shard_of(each) for each in attached.module.parameters() if each.requires_grad)
-        if site.any(not all(all_finite(each.flatten()) for each in trained)):
+        shard_group, trained = (
+            self._world.shard_group,
+            (shard_of(each) for each in attached.module.parameters() if each.requires_grad),
+        )
+        if shard_group.any(not all(all_finite(each.flatten()) for each in trained)):
             # A guard will put this site back on the common model. But the leader would wait for any other worker's part.
-            if self._world.elastic and site.from_leader(lambda: self._store.leads) and step < self._stopping.at:
+            if self._world.elastic and shard_group.from_leader(lambda: self._store.leads) and step < self._stopping.at:
                 return False
             self.saving.finish()  # the last sound checkpoint may still be on its way to the disk
             sound = f"the checkpoint of step {steps[0]} is kept" if (steps := self._store.steps()) else "there is no checkpoint"
@@ -129,7 +132,7 @@ class Checkpoints:
         self._restore_training(manifest, found, snapshot)
         self._restore_account(snapshot.shared, snapshot.own)
         self.saving.last, self.saving.counting = self._account.step, found.step
-        world.site.any(False)  # after this and the next exchange, all processes have read their files
+        world.shard_group.any(False)  # after this and the next exchange, all processes have read their files
         # Workers without lockstep may have stopped at different steps.
         self.saving.not_until = int(world.gather(torch.tensor([[self._account.step]], device="cpu")).max())
         if store.leads:
@@ -184,7 +187,7 @@ class Checkpoints:
 
     def _restore_training(self, manifest: Manifest, found: Found, snapshot: Snapshot) -> None:
         config, settings, strategy, world = self._config, self._results.settings, self._attached.strategy, self._world
-        world.site.from_leader(lambda: self._refuse_another_run(snapshot.shared, found))
+        world.shard_group.from_leader(lambda: self._refuse_another_run(snapshot.shared, found))
         try:
             rearrange(
                 self._attached.strategy, snapshot.own.get("driver", {}), None if world.elastic else snapshot.shared["workers"]

@@ -42,7 +42,7 @@ from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import DONE, STOPPED, StopRequest, leave, when_cut_off
 from disttrain.worlds.process.start import be_deterministic
-from disttrain.worlds.site_group import Value
+from disttrain.worlds.shard_group import Value
 
 
 class Session:
@@ -86,7 +86,7 @@ class Session:
         self.stopping = Stopping(stop_request, self.folder.path / f".stop-{handshake.token}", self.strategy.lockstep, planned_end)
         keep = config.checkpoint.keep
         members, token = handshake.members, handshake.token
-        has_other_folders = not world.elastic and world.site.from_leader(lambda: len(members()) < world.size)
+        has_other_folders = not world.elastic and world.shard_group.from_leader(lambda: len(members()) < world.size)
         self._store = self._process.store(self.folder.checkpoints, world.rank, members, token, keep, has_other_folders)
         if self._store.leads and not world.is_newcomer:  # a newcomer would remove what others are writing
             self._store.forget_leftovers()
@@ -98,7 +98,7 @@ class Session:
         self.site_validation_sums: dict[int, Tensor] = {}  # the sums of each site's last validation on its own data
         self.scores: dict[str, float] = {}  # the metrics over all sites, which choose the best weights
         self.num_sharing_data = 1  # the workers with the same own data as this one; those data count once
-        self.precision = Precision(*world.site.from_leader(lambda: config.precision_on(self.device)))
+        self.precision = Precision(*world.shard_group.from_leader(lambda: config.precision_on(self.device)))
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
         self.compute = self._process.compute(self.device)
@@ -151,7 +151,7 @@ class Session:
 
     @property
     def num_processes(self) -> int:
-        return self.world.site.size
+        return self.world.shard_group.size
 
     # --- the start ---------------------------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class Session:
         if elastic is not None:
             self._skip_missed_steps()
             elastic.begin_training()
-        elif not self.emulated and self.world.site.is_leader:
+        elif not self.emulated and self.world.shard_group.is_leader:
             when_cut_off(self._rescue)
 
     def _rescue(self) -> str:
@@ -188,9 +188,9 @@ class Session:
             account.join(self._checkpoints)
         except UserError as error:
             own = DONE if isinstance(error, TooLate) else STOPPED if self.stopping.asked() else None
-            if (code := self.world.site.from_leader(lambda: own)) is None:
+            if (code := self.world.shard_group.from_leader(lambda: own)) is None:
                 raise
-            if self.world.site.is_leader:
+            if self.world.shard_group.is_leader:
                 logger.error(error)
             leave(code)
 
@@ -244,7 +244,7 @@ class Session:
             self._after_step(log=False)
 
     def _from_leader(self, act: Callable[[], Value]) -> Value:
-        return self.world.site.from_leader(act)
+        return self.world.shard_group.from_leader(act)
 
     def _after_step(self, log: bool) -> None:
         step, counts, status = self.step, self.attached.counts, self.attached.status

@@ -21,9 +21,9 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
 from disttrain.driver.handshake import compare_optimizers, introduce
 from disttrain.driver.sharded.building import shard
+from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.sharded.model import own_row, start_from_one_model
 from disttrain.driver.sharded.part import part_for
-from disttrain.driver.sharded.site_weights import SiteWeights
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.elastic_runs.driver.attachment import attach_to_shards
 from disttrain.elastic_runs.worlds.entering import start_elastic_world
@@ -45,8 +45,8 @@ from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.sharding import divide, new_mesh
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import choose_device, keep_freed_memory, return_freed_memory, start_cpu, start_world
-from disttrain.worlds.site_group import WAIT_FOR_THE_LEADER, ShardGroup
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class ShardedProcess(WorkerProcess):
@@ -68,10 +68,10 @@ class ShardedProcess(WorkerProcess):
         self._device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or isinstance(config.workers_strategy, DDPConfig)
         self._groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_LEADER)
-        self._site = ShardGroup(self._groups.site)
-        self._mesh = new_mesh(everybody, self._site.ranks)
-        self._spans_hosts = len({hosts[rank] for rank in self._site.ranks}) > 1
-        if not self._site.is_leader:
+        self._shard_group = ShardGroup(self._groups.shard_group)
+        self._mesh = new_mesh(everybody, self._shard_group.ranks)
+        self._spans_hosts = len({hosts[rank] for rank in self._shard_group.ranks}) > 1
+        if not self._shard_group.is_leader:
             self.store = FollowersStore
 
     def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
@@ -81,11 +81,11 @@ class ShardedProcess(WorkerProcess):
             handshakes.append(handshake := self._meet_the_other_workers(config, info))
             return str(handshake.folder.path), handshake.token, handshake.resumes
 
-        folder, token, resumes = self._site.from_leader(in_the_leader)
-        if self._site.any(not Path(folder).is_dir()):
+        folder, token, resumes = self._shard_group.from_leader(in_the_leader)
+        if self._shard_group.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
                             "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
-        world = SiteWorld(self._site, handshakes[0].world if handshakes else None, self._device, self._groups.peers)
+        world = ShardedWorld(self._shard_group, handshakes[0].world if handshakes else None, self._device, self._groups.peers)
         if handshakes:
             return replace(handshakes[0], world=world)
         return Handshake(world, RunFolder(Path(folder)), lambda: [world.rank], token, resumes)
@@ -102,7 +102,7 @@ class ShardedProcess(WorkerProcess):
         return meet(config, info, world)
 
     def compute(self, device: torch.device) -> Compute:
-        return ShardedCompute(device, self._site, self._mesh)
+        return ShardedCompute(device, self._shard_group, self._mesh)
 
     def take(
         self, config: RunConfig, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None
@@ -113,10 +113,10 @@ class ShardedProcess(WorkerProcess):
         if optimizer is not None and not all(is_sharded(p) for group in optimizer.param_groups for p in group["params"]):
             raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
                             "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
-        _refuse_another_mesh(module, self._site)
+        _refuse_another_mesh(module, self._shard_group)
         config.freeze(module)
         admit(module, will_be_sharded=True)
-        start_from_one_model(module, self._site)
+        start_from_one_model(module, self._shard_group)
         if not sharded_parts(module):
             with users_mistakes():
                 shard(module, self._mesh)
@@ -135,10 +135,10 @@ class ShardedProcess(WorkerProcess):
         passes: int,
         precision: Precision,
     ) -> Attachment:
-        assert isinstance(world, SiteWorld)
+        assert isinstance(world, ShardedWorld)
         admit(module)
         model_bytes = sum(each.numel() * each.element_size() for each in module.parameters())
-        if self._device.type == "cpu" and has_room_for_heaps(model_bytes, self._site.size):
+        if self._device.type == "cpu" and has_room_for_heaps(model_bytes, self._shard_group.size):
             keep_freed_memory()
         strategy.context.may_average_gradients = False
         with users_mistakes():
@@ -147,7 +147,7 @@ class ShardedProcess(WorkerProcess):
             if world.elastic or not is_known(optimizer):
                 compare_optimizers(world, strategy, optimizer)
             attached.follow(optimizer, config.lr_multiplier, config.training.clip_norm)
-        if self._site.size > 1 and local_batch_norms(module):
+        if self._shard_group.size > 1 and local_batch_norms(module):
             refuse_single_samples(module, "a process")  # a pass need not divide evenly
             logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "
                            "least 2 samples there: raise training.batch_size, or take another norm")  # fmt: skip
@@ -157,21 +157,21 @@ class ShardedProcess(WorkerProcess):
             refuse_differences(world, "weights", {"the first weights": f"hash {digest[:16]}"}, fix)
         return attached
 
-    def _attach(self, config: RunConfig, strategy: Strategy, world: SiteWorld, module: nn.Module) -> Attachment:
+    def _attach(self, config: RunConfig, strategy: Strategy, world: ShardedWorld, module: nn.Module) -> Attachment:
         if not isinstance(config.workers_strategy, DDPConfig):
-            part = part_for(module, config.strategy, self._site, has_peers=world.peers is not None)
+            part = part_for(module, config.strategy, self._shard_group, has_peers=world.peers is not None)
             if world.elastic:
                 return attach_to_shards(module, strategy, part, world, config.training.seed)
-            weights = SiteWeights(module, strategy, part, world, config.training.seed)
+            weights = ExchangedWeights(module, strategy, part, world, config.training.seed)
             return Attachment(weights, weights.new_route())
         alone = ShardedWeights.alone(module, strategy, world)
         return Attachment(alone, route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts))
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
-        return ShardedState(attached, kept, self._site)
+        return ShardedState(attached, kept, self._shard_group)
 
     def seed(self, seed: int) -> int:
-        return seed if self._site.is_leader else key(seed, Stream.WORKER, self._site.rank)
+        return seed if self._shard_group.is_leader else key(seed, Stream.WORKER, self._shard_group.rank)
 
     @contextmanager
     def exported(self, attached: Attachment) -> Iterator[None]:
@@ -181,7 +181,7 @@ class ShardedProcess(WorkerProcess):
 
     def share_stop_requests(self, stopping: Stopping) -> None:
         own = torch.tensor([bool(self._stop_request), bool(stopping.wish)], dtype=torch.int64, device="cpu")
-        is_asked, is_finished = self._site.max(own).tolist()
+        is_asked, is_finished = self._shard_group.max(own).tolist()
         if is_asked:
             self._stop_request.signal = self._stop_request.signal or "SIGTERM"
         if is_finished and not stopping.wish:
@@ -189,13 +189,13 @@ class ShardedProcess(WorkerProcess):
 
     def reduce_loss(self, loss: Tensor | float | None, tokens: int = 0) -> tuple[Tensor | float | None, int]:
         own = [0.0 if loss is None else loss.item() if isinstance(loss, Tensor) else loss, loss is not None, tokens]
-        total, num_losses, all_tokens = self._site.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
+        total, num_losses, all_tokens = self._shard_group.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
         return total / num_losses if num_losses else None, int(all_tokens)
 
 
-def _refuse_another_mesh(module: nn.Module, site: ShardGroup) -> None:
+def _refuse_another_mesh(module: nn.Module, shard_group: ShardGroup) -> None:
     """Names the setting for a script that has sharded its module over all hosts, although each host is a worker."""
     mesh = next((each.device_mesh for each in module.parameters() if is_sharded(each)), None)  # type: ignore[attr-defined]
-    if mesh is not None and len(own_row(mesh)) > site.size:
+    if mesh is not None and len(own_row(mesh)) > shard_group.size:
         raise UserError("the script has sharded its module over several hosts, and under training.sharding=fsdp each host has a "
                         "model of its own: set training.sharding=full to keep that mesh")  # fmt: skip

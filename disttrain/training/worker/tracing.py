@@ -18,7 +18,7 @@ class Tracing:
     def __init__(self, config: RecordingConfig, world: World, folder: RunFolder, token: str, warn: Callable[[str], None]) -> None:
         self._world, self._folder, self._warn = world, folder, warn
         self._directory = folder.path / f".trace-{token}"
-        self._trace = Trace(config.trace_from, config.trace_steps) if config.trace and world.site.is_leader else None
+        self._trace = Trace(config.trace_from, config.trace_steps) if config.trace and world.shard_group.is_leader else None
 
     def begin(self, step: int) -> None:
         """Starts the trace after ``step``. Earlier work, such as connecting and restoring, is not traced."""

@@ -31,7 +31,7 @@ ATTEMPT = "DISTTRAIN_ATTEMPT"
 
 @dataclass(frozen=True)
 class RankInfo:
-    """This process's place among all workers. The defaults describe a single process without a launcher."""
+    """This process's rank among all workers. The defaults describe a single process without a launcher."""
 
     rank: int = 0
     world_size: int = 1
@@ -66,7 +66,7 @@ class RankInfo:
         return self.local_world_size == self.world_size
 
     def variables(self, address: str, port: int) -> dict[str, str]:
-        """The environment variables from which torch and :meth:`from_environment` read this place.
+        """The environment variables from which torch and :meth:`from_environment` read these ranks.
 
         The workers meet in a store at ``address`` and ``port``, which the launcher has opened already.
         """

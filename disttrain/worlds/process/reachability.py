@@ -89,8 +89,8 @@ def _listening(address: str) -> Iterator[Listener]:
                 with suppress(OSError), server.accept()[0] as connection:
                     connection.sendall(greeting.encode())
 
-    place = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0][4]  # with the scope of a link-local address
-    with ended, end, socket.create_server(place, family=family_of(address), backlog=socket.SOMAXCONN) as server:
+    socket_address = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0][4]  # with the scope of a link-local address
+    with ended, end, socket.create_server(socket_address, family=family_of(address), backlog=socket.SOMAXCONN) as server:
         server.setblocking(False)
         thread = threading.Thread(target=greet, args=(server,), name="probe", daemon=True)
         thread.start()

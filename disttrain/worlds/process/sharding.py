@@ -1,7 +1,7 @@
 """Groups the processes of a run into workers, each of which shards one model by FSDP, and makes their device meshes.
 
-A worker's processes are its *site*, and the first of them is its *leader*. A process's *peers* are the processes at its place in
-the other workers. With the sites [0, 1] and [2, 3], the leaders are 0 and 2, and the peer of 1 is 3.
+A worker's processes are its *shard group*, and the first of them is its *leader*. A process's *peers* are the processes at its
+local rank in the other workers. With the shard groups [0, 1] and [2, 3], the leaders are 0 and 2, and the peer of 1 is 3.
 """
 
 from collections.abc import Sequence
@@ -17,20 +17,20 @@ from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import launcher_rendezvous
 from disttrain.worlds.process.waiting import LeadersWorld
 from disttrain.worlds.process_groups import new_group, shared_group
-from disttrain.worlds.site_world import SitePeers
+from disttrain.worlds.sharded_world import ShardPeers
 from disttrain.worlds.world import CPU
 
 
 class WorkerGroups(NamedTuple):
-    """One process's place in its worker."""
+    """One process's local rank in its worker."""
 
-    site: Any
+    shard_group: Any
     """The worker's processes, connected by gloo."""
     leaders: TorchWorld | None
     """The world of all workers' leaders; None in a process that is not a leader."""
     worker: int
     num_workers: int
-    peers: SitePeers | None
+    peers: ShardPeers | None
     """None unless there are several workers, with equally many processes."""
 
 
@@ -38,10 +38,10 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) ->
     """Groups the ranks that have equal entries in ``workers`` into one worker. All processes must call it."""
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
-    place = members[number].index(everybody.rank)
-    site = new_group(members[number], timeout)
+    local_rank = members[number].index(everybody.rank)
+    shard_group = new_group(members[number], timeout)
     leaders = None
-    if place == 0:
+    if local_rank == 0:
         group = new_group([ranks[0] for ranks in members], everybody.timeout)
         leaders = LeadersWorld(group, everybody.timeout, device=everybody.device)
         leaders.processes = members
@@ -49,8 +49,8 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) ->
     peers = None
     have_equal_sizes = len({len(ranks) for ranks in members}) == 1
     if len(members) > 1 and have_equal_sizes:
-        peers = SitePeers(everybody, [ranks[place] for ranks in members])
-    return WorkerGroups(site, leaders, number, len(members), peers)
+        peers = ShardPeers(everybody, [ranks[local_rank] for ranks in members])
+    return WorkerGroups(shard_group, leaders, number, len(members), peers)
 
 
 def new_mesh(everybody: TorchWorld, ranks: Sequence[int]) -> Any:

@@ -155,14 +155,14 @@ def report_failure(
     info: RankInfo,
     folder: Path | None,
     show: ExceptionHook = sys.__excepthook__,
-    place: str = "",
+    location: str = "",
     left_to_launcher: Container[str] = (),
     has_shards: bool = False,
 ) -> WorkerOutcome:
     """Prints the reason once, before the traceback, and writes it to the run folder, if there is one, for the launcher.
 
-    ``show`` prints the traceback. ``place`` is the line of a user's script that failed. Kinds that are ``left_to_launcher`` are
-    not printed, because the launcher reports them. A worker that has lost the others saves what it can.
+    ``show`` prints the traceback. ``location`` is the line of a user's script that failed. Kinds that are ``left_to_launcher``
+    are not printed, because the launcher reports them. A worker that has lost the others saves what it can.
     """
     kind, reason = describe(error, has_shards)
     text = StringIO()  # printed in one call, or two workers' lines would mix
@@ -170,7 +170,7 @@ def report_failure(
         how = "stopped" if kind == "peer" else "failed"  # for "peer", another worker has failed and reports why
         text.write(f"disttrain: rank {info.rank} on {socket.gethostname()} {how}: {reason}\n")
     elif info.local_rank == 0:
-        text.write(f"disttrain: {reason}{place}\n")
+        text.write(f"disttrain: {reason}{location}\n")
     if kind == "error":
         with redirect_stderr(text):
             show(type(error), error, error.__traceback__)
@@ -182,7 +182,7 @@ def report_failure(
         write_line(f"disttrain: {saved}", sys.stderr)
     is_second_hand = kind == "peer" and info.processes > 1  # the process at fault writes to the same file
     if folder is not None and folder.is_dir() and not is_second_hand:
-        failure = {"rank": info.rank, "host": socket.gethostname(), "kind": kind, "reason": reason + place, "saved": saved}
+        failure = {"rank": info.rank, "host": socket.gethostname(), "kind": kind, "reason": reason + location, "saved": saved}
         failure["public_reason"] = _public_reason(error, kind)
         path = folder / f"failure.rank{info.rank}.json"
         try:
@@ -205,7 +205,7 @@ def leave_on_errors(has_shards: Callable[[], bool] = lambda: False) -> None:
         folder = os.environ.get(SCRIPTS_FOLDER)
         folder_path = Path(folder) if folder else None
         left_to_launcher = ("mistake", "peer") if folder else ()
-        outcome = report_failure(error, info, folder_path, show, _place(trace), left_to_launcher, has_shards())
+        outcome = report_failure(error, info, folder_path, show, _location(trace), left_to_launcher, has_shards())
         import torch.distributed as dist
 
         if outcome.kind == "mistake" or dist.is_initialized():
@@ -214,7 +214,7 @@ def leave_on_errors(has_shards: Callable[[], bool] = lambda: False) -> None:
     sys.excepthook = hook
 
 
-def _place(trace: TracebackType | None) -> str:
+def _location(trace: TracebackType | None) -> str:
     """The last line of the user's own code in the traceback, outside this package and all libraries."""
     libraries = sysconfig.get_paths()
     others = (str(Path(__file__).parents[2]), libraries["stdlib"], libraries["purelib"], libraries["platlib"])

@@ -26,7 +26,7 @@ from disttrain.worlds.process.network import gloo_on, listen_on, loopback
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import connect_hosts, launcher_rendezvous, prepare_gloo
 from disttrain.worlds.process_groups import BOTH, make_room_for_peers
-from disttrain.worlds.site_group import ShardGroup, SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup, ShardGroup
 from disttrain.worlds.world import CPU, World
 
 DEVICE_FILES = Path("/dev")
@@ -160,7 +160,7 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
 
 def start_site(
     threads: int | None, device: str, backend: str, interface: str | None, timeout_seconds: float
-) -> tuple[SiteGroup, torch.device]:
+) -> tuple[BaseShardGroup, torch.device]:
     """Connects the processes of a federated site, if a launcher has started several, and returns them with this one's device."""
     info = RankInfo.from_environment()
     start_cpu(threads, info.local_world_size)
@@ -169,13 +169,13 @@ def start_site(
         world = start_world(info, backend, device != "cpu", interface, timeout_seconds)
         return ShardGroup(), choose_device(device, world, info)
     if device == "cpu":
-        return SiteGroup(), CPU
+        return BaseShardGroup(), CPU
     if num_gpus():
-        return SiteGroup(), torch.device("cuda", torch.cuda.current_device())
+        return BaseShardGroup(), torch.device("cuda", torch.cuda.current_device())
     if device == "cuda":
         raise UserError(f"launch.device=cuda, but {NO_GPU}")
     _note_unusable_gpus(info)
-    return SiteGroup(), CPU
+    return BaseShardGroup(), CPU
 
 
 def has_nccl() -> bool:
@@ -237,7 +237,7 @@ def keep_freed_memory() -> None:
 def return_freed_memory() -> None:
     """Lets glibc map each tensor from 128 KiB on by itself, and so give it back when it is freed. Linux only.
 
-    A sharded model passes through a process piece by piece. The heap hardly reuses the pieces' memory, and would grow by the
+    A sharded model passes through a process layer by layer. The heap hardly reuses the layers' memory, and would grow by the
     whole model.
     """
     if _may_tune_malloc():

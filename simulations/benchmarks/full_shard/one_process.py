@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from disttrain.compression.base import ceil_div
 from disttrain.strategies import QuantizedConfig
 from disttrain.strategies.full_shard.exchange import compression_of_gradients, compressor_of_weights
-from disttrain.strategies.full_shard.gradients import GradientBlock
+from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.messages import Range, Shard, plan_messages
 from disttrain.strategies.full_shard.weights import send_differences_
 from disttrain.worlds import StackedWorld
@@ -38,7 +38,9 @@ class Block:
         shapes = [(HOSTS * ceil_div(len(each), HOSTS), *each.shape[1:]) for each in weights]
         self._sizes = [torch.Size(shape).numel() // HOSTS for shape in shapes]
         row = tuple(Shard(str(i), shapes[i], size, torch.float32) for i, size in enumerate(self._sizes))
-        self._gradients = GradientBlock(A_RECEIVER, [row] * HOSTS, compression_of_gradients(config), plan_messages, weights[0], 0)
+        self._gradients = GradientBucket(
+            A_RECEIVER, [row] * HOSTS, compression_of_gradients(config), plan_messages, weights[0], 0
+        )
         self._compressor = compressor_of_weights(config)
         if self._compressor is not None:
             ranges = tuple(map(Range.of, row, accumulate(self._sizes, initial=0)))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from disttrain.compression import Compressor, Feedback, NoFeedback
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld
 from simulations.papers.error_feedback.problems import Problem
@@ -77,7 +77,7 @@ def descend(
         target: ‖∇f‖² at which to stop.
     """
     d, n = len(problem.start), len(problem.each)
-    layout, world = Layout((Unit("x", (d,), 0),), d), StackedWorld(n)
+    layout, world = Layout((ParameterSlice("x", (d,), 0),), d), StackedWorld(n)
     x = problem.start.expand(n, d).clone()
     dense_bits, sent_bits = 32 * d, 8 * compressor.payload_bytes(d)
     # With as many warm-up rounds as rounds, nothing is ever compressed.
@@ -93,7 +93,7 @@ def descend(
         if not squared_norms[-1] <= LOST * squared_norms[0]:
             squared_norms[-1] = math.inf
             break
-        (g,) = strategy.reduce(layout.units, [problem.gradients(x[0])])
+        (g,) = strategy.reduce(layout.params, [problem.gradients(x[0])])
         assert strategy.before_step(), "finite gradients are never skipped"
         x -= lr * g
         bits.append(bits[-1] + (dense_bits if number < warmup_steps else sent_bits))

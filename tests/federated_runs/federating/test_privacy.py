@@ -13,7 +13,7 @@ from disttrain.core.errors import UserError
 from disttrain.federated_runs.consortium.states import States
 from disttrain.federated_runs.federating.private_model import PrivateSiteModel
 from disttrain.federated_runs.federating.user_data import Samples, UserData, as_batch_loss
-from disttrain.worlds.site_group import SiteGroup
+from disttrain.worlds.shard_group import BaseShardGroup
 from tests.federated_runs.consortium.study import NAMES, ended
 from tests.federated_runs.federating.models import Normalizing, Smoothing, Taught, taught
 from tests.federated_runs.federating.sites import Net, images_of, train
@@ -25,7 +25,7 @@ def private_model(tmp_path, net=PLAIN, epsilon=3.0, steps=50, loss=F.cross_entro
     config = RunConfig.model_validate_json(json.dumps({"federated": {"batch_size": 8} | section}))
     privacy = disttrain.Privacy(epsilon=epsilon, delta=1e-5, file=tmp_path / "budget.json", max_grad_norm=0.5)
     data = UserData(module := net(), as_batch_loss(loss), Samples(images_of("east")), None)
-    return PrivateSiteModel(module, [data], config, SiteGroup(), privacy, steps), privacy
+    return PrivateSiteModel(module, [data], config, BaseShardGroup(), privacy, steps), privacy
 
 
 def clipped_by_hand(rows):

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.auto.compressing import Senders
 from disttrain.strategies.auto.decision import (
     SHORTEST_ROUND,
@@ -23,7 +23,7 @@ from disttrain.strategies.auto.timeline import ComputeEvent, Link, SendEvent, Wa
 from disttrain.strategies.local_updates.timetable import Timetable
 
 STEP = 100_000
-TINY = StepModel(Layout((Unit("weight", (75, 64), 0),), 75 * 64), 4, Senders(8))
+TINY = StepModel(Layout((ParameterSlice("weight", (75, 64), 0),), 75 * 64), 4, Senders(8))
 timings = st.builds(
     lambda sending, latency, fragments: Timing(STEP, sending + latency, latency, fragments=fragments),
     st.integers(1, 25 * STEP),

@@ -68,12 +68,12 @@ def alone(strategy, seed=0):
         same = strategy.compressed[step][worker].numpy()
         assert close(same, vector)
         compressor, out = strategy.compressor, np.zeros_like(vector)
-        for number, unit in enumerate(strategy.layout.units):
-            place = slice(unit.offset, unit.offset + unit.numel)
+        for number, param in enumerate(strategy.layout.params):
+            place = slice(param.offset, param.offset + param.numel)
             keys = draw_keys(seed, number, step, torch.tensor([worker]))[0] if compressor.is_random else None
             payload = compressor.encode(torch.from_numpy(same[place]), keys)
-            bound = compressor.bound(unit.numel)
-            out[place] = compressor.decode(payload, unit.numel).double().numpy() / (1 + getattr(bound, "omega", 0.0))
+            bound = compressor.bound(param.numel)
+            out[place] = compressor.decode(payload, param.numel).double().numpy() / (1 + getattr(bound, "omega", 0.0))
         return out
 
     return compress

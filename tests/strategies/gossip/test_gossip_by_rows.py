@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import DPSGDConfig
 from disttrain.strategies.topology import CompleteConfig, OnePeerExponentialConfig, RandomMatchingConfig, RingConfig
 from disttrain.worlds import StackedWorld, stacked_world
@@ -20,7 +20,7 @@ def test_rows_do_not_depend_on_which_are_mixed_together(monkeypatch, topology):
         monkeypatch.setattr(stacked_world, "RECEIVED_BYTES", heard_bytes)
         x = torch.randn(N, D, generator=torch.Generator().manual_seed(0))
         strategy = DPSGDConfig(topology=topology, order="adapt_then_combine").build()
-        strategy.begin(x, Layout((Unit("x", (D,), 0),), D), StackedWorld(N, debug=True))
+        strategy.begin(x, Layout((ParameterSlice("x", (D,), 0),), D), StackedWorld(N, debug=True))
         for _ in range(3):
             assert strategy.before_step()
             strategy.after_step()

@@ -59,14 +59,14 @@ def test_gradient_tracking(topology, communication, n, period, seed):
 
 def test_a_gradient_that_is_not_finite_is_not_tracked():
     strategy = begun(GradientTrackingConfig(topology=RingConfig()), 3, np.zeros(D))
-    units, g = strategy.layout.units, torch.ones(3, D, dtype=torch.float64)
-    strategy.reduce(units, [g])
+    params, g = strategy.layout.params, torch.ones(3, D, dtype=torch.float64)
+    strategy.reduce(params, [g])
     bad = 2 * g
     bad[1, 2] = float("inf")
-    (estimate,) = strategy.reduce(units, [bad])
+    (estimate,) = strategy.reduce(params, [bad])
     assert not estimate[1].isfinite().all()
     assert torch.equal(estimate[0], bad[0])
-    (after,) = strategy.reduce(units, [3 * g])
+    (after,) = strategy.reduce(params, [3 * g])
     assert torch.equal(after, 3 * g)
 
 

@@ -92,8 +92,8 @@ class Losing(RecordedWorld):
 
     def exchange_update(self, message):
         result = super().exchange_update(message._replace(header=Header(update=Update(1, 1.0, 1.0))))
-        contributors, places = result.attendance.contributors, result.attendance.places
-        self.downloads.append(max(len(message.needs(contributors, [place])) for place in places))
+        contributors, indices = result.attendance.contributors, result.attendance.indices
+        self.downloads.append(max(len(message.needs(contributors, [place])) for place in indices))
         return result
 
 

@@ -15,7 +15,7 @@ def track(strategy, gradient, x0, n):
     for step in range(1, STEPS + 1):
         x = strategy.x
         own = torch.from_numpy(np.array([gradient(worker, step, row.numpy()) for worker, row in enumerate(x)]))
-        (estimate,) = strategy.reduce(strategy.layout.units, [own])
+        (estimate,) = strategy.reduce(strategy.layout.params, [own])
         estimates.append(estimate.numpy().copy())
         assert strategy.before_step()
         x -= GAMMA * estimate

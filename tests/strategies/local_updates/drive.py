@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import StrategyConfig
 from disttrain.worlds import StackedWorld
 
@@ -12,11 +12,11 @@ GAMMA = 0.1
 
 def layout_of(sizes, alignment=1):
     """Vectors of these sizes by name, each at a multiple of ``alignment`` entries."""
-    units, offset = [], 0
+    params, offset = [], 0
     for name, size in sizes.items():
-        units.append(Unit(name, (size,), offset))
+        params.append(ParameterSlice(name, (size,), offset))
         offset += -(-size // alignment) * alignment
-    return Layout(tuple(units), offset)
+    return Layout(tuple(params), offset)
 
 
 def whole(d):

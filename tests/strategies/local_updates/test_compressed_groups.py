@@ -9,7 +9,7 @@ from torch import nn
 from disttrain.compression import QSGD, Identity, NoFeedback, PowerSGD, RowColumn
 from disttrain.compression.grouped_mean import stacking_for
 from disttrain.compression.vector_parts import VectorParts
-from disttrain.core.parameters import Layout, Unit, lay_out
+from disttrain.core.parameters import Layout, ParameterSlice, lay_out
 from disttrain.driver.attachment import attach
 from disttrain.strategies import CO2Config, DiLoCoConfig, RareGossipConfig, ThinLinkConfig
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -17,7 +17,7 @@ from disttrain.worlds.host_world import HostWorld
 from tests.strategies.local_updates.drive import begun, quadratic, start
 from tests.strategies.trained import not_resumed_alike
 
-LAYOUT = Layout((Unit("matrix", (12, 10), 0), Unit("vector", (8,), 120)), 128)
+LAYOUT = Layout((ParameterSlice("matrix", (12, 10), 0), ParameterSlice("vector", (8,), 120)), 128)
 CONFIGS = {
     "signs": ThinLinkConfig(period=3),
     "fragments": ThinLinkConfig(period=4, fragments=4),
@@ -51,8 +51,8 @@ def test_the_parts_have_every_entry_once_and_join_to_the_whole(shapes, size, is_
     )
     stacking = stacking_for(CO2Config(compressor=RowColumn()), layout, layout, size, num_servers=1) if is_coded else None
     parts, x = VectorParts(layout, HostWorld(StackedWorld(2 * size), size), stacking), torch.zeros(2, layout.d)
-    for unit in layout.units:
-        unit.flat(x).copy_(torch.arange(unit.numel) + unit.offset + 1.0)
+    for param in layout.params:
+        param.flat(x).copy_(torch.arange(param.numel) + param.offset + 1.0)
     x = (x * torch.tensor([[1.0], [-1.0]])).repeat_interleave(size, 0)
     own, twice = parts.own(x), x.clone()
     assert torch.equal(own[0][own[0] != 0].sort().values, x[0][x[0] != 0])

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Int8
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import LocalSGDConfig, StreamingDiLoCoConfig
 from disttrain.strategies.local_updates.fragments import fragments_of, layers_of
 from disttrain.worlds import StackedWorld
@@ -53,7 +53,7 @@ def fragmented(draw):
 @given(layouts())
 def test_a_layer_is_what_shares_a_name_up_to_its_first_number(case):
     names, layout = case
-    assert [[unit.name for unit in layer] for layer in layers_of(layout).values()] == [LAYERS[name] for name in names]
+    assert [[param.name for param in layer] for layer in layers_of(layout).values()] == [LAYERS[name] for name in names]
 
 
 @settings(max_examples=30)
@@ -62,10 +62,12 @@ def test_fragments_partition_the_parameters_and_the_padding(case):
     _, layout, _, fragments = case
     covered = sorted(place for fragment in fragments for each in fragment.ranges for place in range(each.start, each.stop))
     assert covered == list(range(layout.d))
-    assert sorted(unit.offset for fragment in fragments for unit in fragment.units) == [unit.offset for unit in layout.units]
+    assert sorted(param.offset for fragment in fragments for param in fragment.params) == [
+        param.offset for param in layout.params
+    ]
     for fragment in fragments:
-        for unit in fragment.units:
-            assert any(each.start <= unit.offset and unit.offset + unit.numel <= each.stop for each in fragment.ranges)
+        for param in fragment.params:
+            assert any(each.start <= param.offset and param.offset + param.numel <= each.stop for each in fragment.ranges)
 
 
 @settings(max_examples=30)
@@ -74,7 +76,7 @@ def test_layers_are_dealt_out_in_turn_and_never_cut(case):
     names, _, _, fragments = case
     for index, fragment in enumerate(fragments):
         expected = [parameter for name in names[index :: len(fragments)] for parameter in LAYERS[name]]
-        assert [unit.name for unit in fragment.units] == expected
+        assert [param.name for param in fragment.params] == expected
         assert fragment.number == index
 
 
@@ -116,9 +118,9 @@ def test_a_fragments_own_layout_finds_its_parameters(case):
     x = torch.arange(layout.d)[None]
     for fragment in fragments:
         inside = dict(fragment.layout.named(fragment.of(x)))
-        assert set(inside) == {unit.name for unit in fragment.units}
-        for unit in fragment.units:
-            assert torch.equal(inside[unit.name], unit.of(x))
+        assert set(inside) == {param.name for param in fragment.params}
+        for param in fragment.params:
+            assert torch.equal(inside[param.name], param.of(x))
 
 
 @given(st.integers(1, 12), st.integers(0, 40))
@@ -153,9 +155,9 @@ def exchanged_and_landed(number, period, delay, steps, n=2):
         local_step(strategy, gradient, step)
         num_bytes = world.traffic.payload_bytes - bytes_before
         assert world.traffic.collectives - collectives_before == (num_bytes > 0)  # at most one exchange in a step
-        moved = torch.stack([(unit.of(strategy.anchor) != unit.of(anchor)).all() for unit in layout.units])
+        moved = torch.stack([(param.of(strategy.anchor) != param.of(anchor)).all() for param in layout.params])
         sent.append(num_bytes // 8)
-        landed.append([unit.numel for unit, has in zip(layout.units, moved, strict=True) if has])
+        landed.append([param.numel for param, has in zip(layout.params, moved, strict=True) if has])
     return sent, landed
 
 
@@ -187,13 +189,13 @@ def test_one_fragment_is_a_view_of_the_whole_vector():
     (fragment,) = fragments_of(layout, 1, 1)
     x = torch.zeros(2, layout.d)
     assert fragment.of(x).data_ptr() == x.data_ptr()
-    assert fragment.layout.units == (Unit("a", (3,), 0), Unit("b", (2,), 4))
+    assert fragment.layout.params == (ParameterSlice("a", (3,), 0), ParameterSlice("b", (2,), 4))
 
 
 def test_a_scalar_parameter_is_compressed_like_a_vector_of_one_entry():
     ends = []
     for shape in ((), (1,)):
-        layout = Layout((Unit("gain", shape, 0), Unit("weight", (3,), 1)), 4)
+        layout = Layout((ParameterSlice("gain", shape, 0), ParameterSlice("weight", (3,), 1)), 4)
         config = LocalSGDConfig(period=2, compressor=Int8())
         ends.append(run(config, quadratic(0, 3, 4), start(0, 4), 3, 5, layout=layout)[1])
     assert np.array_equal(*ends)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Identity
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import (
     CO2Config,
     DiLoCoConfig,
@@ -31,7 +31,7 @@ SIZES = {
 }
 LAYERS = [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9], [10, 11, 12, 13], [14, 15, 16, 17]]  # with an alignment of 2
 LAYOUT = layout_of(SIZES, alignment=2)
-WITHOUT_GAPS = Layout((Unit("first", (3,), 0), Unit("rest", (LAYOUT.d - 3,), 3)), LAYOUT.d)
+WITHOUT_GAPS = Layout((ParameterSlice("first", (3,), 0), ParameterSlice("rest", (LAYOUT.d - 3,), 3)), LAYOUT.d)
 """These gradients also move the entries between parameters, which a length by parameters leaves out."""
 LR, MOMENTUM = st.sampled_from([0.4, 0.7, 1.0, 1.3]), st.sampled_from([0.0, 0.2, 0.5, 0.9])
 

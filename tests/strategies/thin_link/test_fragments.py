@@ -10,7 +10,7 @@ from hypothesis import given, settings, strategies as st
 from torch import nn
 
 from disttrain.compression import Identity, ScaledSign
-from disttrain.core.parameters import Layout, Unit, lay_out
+from disttrain.core.parameters import Layout, ParameterSlice, lay_out
 from disttrain.driver.attachment import attach
 from disttrain.optim import AdamWConfig, Muon, MuonConfig, SGDConfig
 from disttrain.optim.muon import pull_
@@ -40,17 +40,17 @@ def test_fragments_have_every_entry_once_in_whole_rows(shapes, alignment, number
     assert torch.equal(torch.cat([fragment.of(x) for fragment in fragments], dim=1), x)
     assert len(fragments) <= number
     assert len(fragments) == 1 or all(fragment.layout.numel for fragment in fragments)
-    for unit in (unit for unit in layout.units if unit.numel and unit.shape):
-        parts = [each.of(f.of(x))[0] for f in fragments for each in f.layout.units if each.name == unit.name]
-        assert torch.equal(torch.cat(parts), unit.of(x)[0])
+    for param in (param for param in layout.params if param.numel and param.shape):
+        parts = [each.of(f.of(x))[0] for f in fragments for each in f.layout.params if each.name == param.name]
+        assert torch.equal(torch.cat(parts), param.of(x)[0])
 
 
 def test_a_large_embedding_is_split_and_the_other_matrices_are_mostly_whole():
     layout = laid_out([(49152, 576), *[(576, 576), (1536, 576), (576, 1536), (576,)] * 30])
     fragments = equal_fragments(layout, 8, 32)
     assert all(abs(fragment.layout.d / layout.d * 8 - 1) < 0.1 for fragment in fragments)
-    assert [unit.name for fragment in fragments for unit in fragment.units].count("0") == 3
-    assert sum(len(fragment.units) for fragment in fragments) == len(layout.units) + 2
+    assert [param.name for fragment in fragments for param in fragment.params].count("0") == 3
+    assert sum(len(fragment.params) for fragment in fragments) == len(layout.params) + 2
     assert [fragment.lead for fragment in fragments] == list(range(0, 32, 4))
 
 
@@ -112,7 +112,7 @@ def test_among_many_only_matrices_get_the_higher_rate():
     anchor, momentum = torch.zeros(2, 1, layout.d)
     outer.shape_(mean, layout, mean.device, layout.d)
     outer.step_(anchor, momentum, mean)
-    assert [-float(unit.flat(anchor).min()) / 1.4 for unit in layout.units] == pytest.approx([1, 2.8, 1.8])
+    assert [-float(param.flat(anchor).min()) / 1.4 for param in layout.params] == pytest.approx([1, 2.8, 1.8])
 
 
 def distance_from_the_minimum(optimizer, workers=2, **settings):
@@ -175,7 +175,7 @@ def test_a_run_ends_with_the_mean_of_all_steps_whatever_is_in_flight(steps, comp
 
 def test_the_isotropic_step_takes_the_rows_of_a_fragment_as_a_matrix():
     config = ThinLinkConfig(period=2, fragments=2, delay=0, compressor=Identity(), isotropic=True)
-    strategy = begun(config, 1, np.zeros(48), Layout((Unit("w", (6, 8), 0),), 48))
+    strategy = begun(config, 1, np.zeros(48), Layout((ParameterSlice("w", (6, 8), 0),), 48))
     local_step(strategy, lambda worker, step, x: start(0, 48) * np.repeat([1, 3, 9, 1, 3, 9], 8), 1)
     first, second = strategy.anchor.view(2, 3, 8)
     values = torch.linalg.svdvals(second)

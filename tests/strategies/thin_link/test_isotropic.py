@@ -65,7 +65,7 @@ def test_only_the_step_that_the_run_chooses_takes_strips(settings, strip_width):
     strategy.x -= delta.flatten().repeat(2)
     strategy.after_step()
     length = strategy.outer.lr * (1 + strategy.outer.momentum)
-    torch.testing.assert_close(layout.units[1].of(strategy.anchor[0]), -length * in_strips(delta, strip_width))
+    torch.testing.assert_close(layout.params[1].of(strategy.anchor[0]), -length * in_strips(delta, strip_width))
 
 
 @pytest.mark.parametrize("delay", [0, 1, 2])

@@ -4,14 +4,14 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.strategies import ThinLinkConfig
 from disttrain.strategies.roles import counted_steps
 from disttrain.strategies.thin_link.refined_steps import refined
 from disttrain.worlds import StackedWorld
 
-LAYOUT = Layout((Unit("a", (8, 16), 0), Unit("b", (8, 16), 128)), 256)
+LAYOUT = Layout((ParameterSlice("a", (8, 16), 0), ParameterSlice("b", (8, 16), 128)), 256)
 EXACT = {"compressor": {"name": "identity"}}
 
 

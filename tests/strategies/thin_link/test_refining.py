@@ -19,7 +19,7 @@ from tests.compression.vectors import SEEDS, gaussian
 from tests.fake_cuda import FakeCuda
 
 LAYOUT = lay_out([("matrix", torch.empty(6, 10)), ("vector", torch.empty(4))])
-MATRIX = LAYOUT.units[0]
+MATRIX = LAYOUT.params[0]
 AUTO = AutoConfig(link=2_000, step_time=0.1)
 AUTO_IN_SHORT_ROUNDS = AutoConfig(link=100_000, step_time=0.1, compresses_gradients=False)
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from disttrain.compression import PowerSGD
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CompressedConfig, DDPConfig, RareGossipConfig, ThinLinkConfig
 from disttrain.strategies.auto.gradients import CONFIGS
 from disttrain.strategies.auto.step_time import TIE
@@ -28,7 +28,9 @@ STEP = 0.1
 
 
 def matrices(number, width):
-    return Layout(tuple(Unit(f"{each}.weight", (width, width), each * width**2) for each in range(number)), number * width**2)
+    return Layout(
+        tuple(ParameterSlice(f"{each}.weight", (width, width), each * width**2) for each in range(number)), number * width**2
+    )
 
 
 SMALL, HUGE = matrices(8, 64), matrices(480, 4096)

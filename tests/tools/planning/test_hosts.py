@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from disttrain.core.parameters import Layout, Unit
+from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CO2Config, DDPCastConfig, DDPConfig, EControlConfig, LocalSGDConfig, RareGossipConfig
 from disttrain.strategies.auto import gpu_costs
 from disttrain.strategies.auto.timeline import Link
@@ -16,7 +16,7 @@ from tests.tools.planning.plans import planned
 from tests.training.small_run import write_config
 
 WIDTH = 4096
-LAYOUT = Layout(tuple(Unit(f"{each}.weight", (WIDTH, WIDTH), each * WIDTH**2) for each in range(64)), 64 * WIDTH**2)
+LAYOUT = Layout(tuple(ParameterSlice(f"{each}.weight", (WIDTH, WIDTH), each * WIDTH**2) for each in range(64)), 64 * WIDTH**2)
 BILLION = LAYOUT.numel
 
 

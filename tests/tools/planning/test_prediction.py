@@ -83,7 +83,7 @@ def test_a_delayed_step_takes_as_long_as_its_computing_or_its_exchange(compute):
 def test_ddp_sends_the_first_bucket_while_it_computes_the_others():
     module = nn.Sequential(*[nn.Linear(700, 700, bias=False) for _ in range(3)])  # 1.96 MB each
     rehearsed = rehearsal(strategies["ddp"](), module)
-    first, rest = buckets(FlatParameters(module).layout.units)
+    first, rest = buckets(FlatParameters(module).layout.params)
     assert [len(first), len(rest)] == [1, 2]
     slow, fast = Link(8 * rehearsed.wire_bytes / 10), Link(8 * rehearsed.wire_bytes * 1e6)
     assert rehearsed.step_seconds(1.0, slow) == pytest.approx(10 + 1 - BACKWARD_SHARE * 2 / 3)

@@ -49,7 +49,7 @@ def small_blocks():
     """Lets a small model have several blocks, buckets and messages."""
     with (
         small_messages(),
-        patch.object(stage3_weights, "BLOCK_ENTRIES", 5000),
+        patch.object(stage3_weights, "GROUP_ENTRIES", 5000),
         patch.object(flat_gradients, "BUCKET_ENTRIES", 5000),
     ):
         yield

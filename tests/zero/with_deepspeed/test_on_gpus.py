@@ -22,7 +22,7 @@ CASES = {
 def small_blocks():
     from disttrain.zero import flat_gradients, stage3_weights
 
-    flat_gradients.BUCKET_ENTRIES = stage3_weights.BLOCK_ENTRIES = 2**20
+    flat_gradients.BUCKET_ENTRIES = stage3_weights.GROUP_ENTRIES = 2**20
 
 
 def nobody_waits_for_a_gather():

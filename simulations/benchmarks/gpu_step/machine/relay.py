@@ -27,21 +27,21 @@ def _pass_on(value: Any, copies: int) -> None:
     RECORDER.wait(Kind.WAIT, "gloo", [RECORDER.launch(Kind.MESSAGE, "relay", 0, Queue("of the relay"), **way._asdict())])
 
 
-def _send(site: Any, value: Any, rank: int, channel: int = 0) -> None:
+def _send(shard_group: Any, value: Any, rank: int, channel: int = 0) -> None:
     _pass_on(value, COPIES_TO_SEND)
 
 
-def _collect(site: Any, own: Any, channel: int = 0) -> list[Any]:
+def _collect(shard_group: Any, own: Any, channel: int = 0) -> list[Any]:
     def long_enough(rows: Tensor) -> Tensor:
         """The leader copies slices of a follower's rows, which may be longer than its own."""
-        return rows[:, :1].expand(len(rows), site.size * rows.shape[1]) if rows.ndim == 2 else rows
+        return rows[:, :1].expand(len(rows), shard_group.size * rows.shape[1]) if rows.ndim == 2 else rows
 
-    for _ in site.followers:
+    for _ in shard_group.followers:
         _pass_on(own, COPIES_TO_RECEIVE)
-    return [own, *(tree_map_only(Tensor, long_enough, own) for _ in site.followers)]
+    return [own, *(tree_map_only(Tensor, long_enough, own) for _ in shard_group.followers)]
 
 
 def install() -> None:
-    group = getattr(sys.modules.get("disttrain.worlds.site_group"), "ShardGroup", None)
+    group = getattr(sys.modules.get("disttrain.worlds.shard_group"), "ShardGroup", None)
     if group is not None:
         group.send, group.collect = _send, _collect

@@ -1,15 +1,15 @@
 """The weights of a sharded worker that exchanges with other workers.
 
-A *site* is the processes that share one copy of the model under FSDP, and counts as one worker. Each of them runs the strategy on
-its *part* of the model, and saves only that part's state:
+A *shard group* is the processes that share one copy of the model under FSDP, and counts as one worker. Each of them runs the
+strategy on its *part* of the model, and saves only that part's state:
 
 - ``OwnShards`` are the shards that FSDP has given the process. They stay in place, and serve strategies that average gradients.
-- A ``ShardedPart`` has copies of some whole parameters, of which the process is the *shard owner*. Rounds need these. So do
-  sites whose first process, the *leader*, *relays* the messages of all. Weights must then be copied in and out of the vector.
+- A ``ShardedPart`` has copies of some whole parameters, of which the process is the *shard owner*. Rounds need these. So do shard
+  groups whose first process, the *leader*, *relays* the messages of all. Weights must then be copied in and out of the vector.
 - ``auto`` makes rounds on a ``ShardedPart``, and leaves the gradients of ``OwnShards`` to another strategy, its *delegate*.
 
-Sites never send each other whole models. So they must start alike, and a script may load no weights in the middle of a run. It
-may load its best weights after the last step, and the sites then compare hashes.
+Shard groups never send each other whole models. So they must start alike, and a script may load no weights in the middle of a
+run. It may load its best weights after the last step, and the shard groups then compare hashes.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,7 +34,7 @@ from disttrain.driver.sharded.delegated_state import StateWithADelegate
 from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
 from disttrain.driver.sharded.part import ShardedPart, begin_on_a_part
 from disttrain.driver.sharded.routing import route_for_shards
-from disttrain.driver.sharded.state import DividedState, Pieces
+from disttrain.driver.sharded.state import DividedState, SavedStates
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.strategies.anywhere import runs_anywhere
@@ -43,25 +43,27 @@ from disttrain.strategies.restoring import rearrange
 from disttrain.strategies.roles import HasStatesByParameter, counted_steps, send_all_late_gradients
 from disttrain.worlds.drift import Drift, samples_of
 from disttrain.worlds.process.differences import refuse_differences
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.sharded_world import ShardedWorld
 
 FIRST_WITH_OWN_SHARDS = 8
 """The format of ``attach``'s state from which a process of equal hosts saves the strategy's states of its own shards."""
 LOADED_INTO_SHARDS = (
-    "weights were loaded in the middle of a run of sharded sites, which do not send each other whole models: "
+    "weights were loaded in the middle of a run of sharded workers, which do not send each other whole models: "
     "load them before the first step, or after the last"
 )
 
 
-class SiteWeights(ShardedWeights):
+class ExchangedWeights(ShardedWeights):
     """Begins a ``strategy`` on this process's ``part`` of a module. ``_writes`` notices a script's changes of the shards."""
 
-    def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: SiteWorld, seed: int) -> None:
+    def __init__(
+        self, module: nn.Module, strategy: Strategy, part: ShardedPart | OwnShards, world: ShardedWorld, seed: int
+    ) -> None:
         own_shards = begin_on_a_part(module, strategy, part, world, seed)
         super().__init__(module, strategy, part.model, world)
         self.part = part
-        self._site_world = world
-        self._must_compare_starts = False  # whether _refuse_unlike_starts() has yet to compare the sites
+        self._sharded_world = world
+        self._must_compare_starts = False  # whether _refuse_unlike_starts() has yet to compare the shard groups
         self._roll: RollCall | None = None
         self._last_roll = 0  # the step of the last roll call
         self._writes = ShardWrites(module, lambda: part.model.shards, self.undo)
@@ -72,26 +74,26 @@ class SiteWeights(ShardedWeights):
         elif own_shards is not None:
             self._state = StateWithADelegate(strategy, part.division, own_shards)
         else:
-            self._state = DividedState(strategy, part.division, self.site)
+            self._state = DividedState(strategy, part.division, self.shard_group)
 
     def new_route(self) -> GradientRoute:
         """Returns the route of these weights' gradients. All processes must call it, once."""
         try:
-            return route_for_shards(self.module, self.strategy, self.part, self._site_world, self.undo)
+            return route_for_shards(self.module, self.strategy, self.part, self._sharded_world, self.undo)
         except UserError:
             self.close()  # the script may go on with FSDP's own all-reduce
             raise
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
-        """Turns on the check that all sites start alike, as a user's script may load any weights.
+        """Turns on the check that all shard groups start alike, as a user's script may load any weights.
 
-        The sites also get *roll calls*, by which one whose loop has ended learns of the others' further exchanges.
+        The shard groups also get *roll calls*, by which one whose loop has ended learns of the others' further exchanges.
         """
         self._must_compare_starts = self.world.size > 1
         if self.world.size > 1:
             self._also_exchanges = also_exchanges
             send = partial(send_all_late_gradients, self.strategy)
-            self._roll = RollCall(self._site_world, compares=False, before_waiting=send)
+            self._roll = RollCall(self._sharded_world, compares=False, before_waiting=send)
         return self._roll is not None
 
     def live(self) -> AbstractContextManager[None]:
@@ -99,7 +101,7 @@ class SiteWeights(ShardedWeights):
 
     @property
     def _owned_part(self) -> ShardedPart:
-        """The part, in a site whose processes own whole parameters."""
+        """The part, in a shard group whose processes own whole parameters."""
         assert isinstance(self.part, ShardedPart)
         return self.part
 
@@ -126,7 +128,7 @@ class SiteWeights(ShardedWeights):
         self._call_the_roll(step)
 
     def _call_the_roll(self, step: int) -> None:
-        """Signals to sites whose loops have ended that this one exchanges in ``step``. Only a step's first call counts.
+        """Signals to shard groups whose loops have ended that this one exchanges in ``step``. Only a step's first call counts.
 
         It must precede the exchange, be that of gradients or of a round.
         """
@@ -135,12 +137,12 @@ class SiteWeights(ShardedWeights):
             self._roll.go_on(step)
 
     def _refuse_unlike_starts(self, steps_made: int) -> None:
-        """Raises a UserError if fixed sites start from different weights or steps.
+        """Raises a UserError if fixed shard groups start from different weights or steps.
 
         It runs as late as possible, because a script may load weights or resume after the strategy has begun.
         """
         if self._must_compare_starts:
-            # A resumed run compares only the steps, because its sites may have trained apart before they saved.
+            # A resumed run compares only the steps, because its shard groups may have trained apart before they saved.
             steps = counted_steps(self.strategy) or steps_made
             start = {"the steps made": steps, "the first weights": None if steps else self._hash_of_the_model()}
             refuse_differences(self.world, "start", start, SAME_START)
@@ -153,13 +155,13 @@ class SiteWeights(ShardedWeights):
         """
         before = self.part.x.clone()
         with self.live():
-            if self.site.any(not torch.equal(before, self.part.x)):
+            if self.shard_group.any(not torch.equal(before, self.part.x)):
                 self.strategy.restart(self.part.x)
 
     def loss_at_the_vector(self, closure: Callable[[], Tensor]) -> Tensor:
-        """Returns the site's mean loss."""
+        """Returns the shard group's mean loss."""
         self._owned_part.write()
-        return self.site.sum(closure()) / self.site.size
+        return self.shard_group.sum(closure()) / self.shard_group.size
 
     def before_step(self, step: int) -> bool:
         """The default ``before_step`` of a strategy does nothing, so no weights are fetched for it."""
@@ -190,18 +192,18 @@ class SiteWeights(ShardedWeights):
 
     @contextmanager
     def keeping_loaded_weights(self) -> Iterator[None]:
-        if self._written_in_the_site():
+        if self._written_in_the_group():
             self._writes.set_aside()
         yield
         self._writes.take_back()  # restores that copy, if there is one
 
-    def _written_in_the_site(self) -> Written:
+    def _written_in_the_group(self) -> Written:
         """Returns how the script has replaced weights in any process since the last step. ``Written.NOTHING`` is false."""
         written_here = torch.tensor(int(self._writes.written), device="cpu")
-        return Written(int(self.site.max(written_here)))
+        return Written(int(self.shard_group.max(written_here)))
 
     def are_the_result(self, has_all_steps: bool) -> bool:
-        return self._writes.was_loaded or self.site.any(has_all_steps and bool(self._writes.written))
+        return self._writes.was_loaded or self.shard_group.any(has_all_steps and bool(self._writes.written))
 
     def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
         """Context in which the shards hold ``parameters``, which are laid out as the strategy's vector."""
@@ -214,12 +216,12 @@ class SiteWeights(ShardedWeights):
 
     @torch.no_grad()
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
-        """Ends with the strategy's result, or with loaded weights if all sites have the same.
+        """Ends with the strategy's result, or with loaded weights if all shard groups have the same.
 
-        Sites compare loaded weights by their hashes, and never send them. If these differ, that is an error after
+        Shard groups compare loaded weights by their hashes, and never send them. If these differ, that is an error after
         ``load_state_dict``. After a write in place, it is a warning, and the strategy's result stays.
         """
-        written = self._written_in_the_site()
+        written = self._written_in_the_group()
         digest = None
         if written:
             self._writes.set_aside()
@@ -232,13 +234,13 @@ class SiteWeights(ShardedWeights):
         self._writes.take_back(is_wanted=agree or written == Written.LOADED)
         if any(report["written"] == Written.LOADED for report in reports):
             result = {"the weights that were loaded after the last step": digest}
-            refuse_differences(world, "result", result, "Load the same in all sites, or call finish() first")
+            refuse_differences(world, "result", result, "Load the same in all workers, or call finish() first")
         elif written and not agree:
             logger.warning(NOT_ALIKE)
 
     @torch.no_grad()
     def undo_drift(self) -> None:
-        """Gives fixed replicas the first site's weights, if they differ. All must call it."""
+        """Gives fixed replicas the first shard group's weights, if they differ. All must call it."""
         if not self.strategy.replicated or self.world.size == 1:
             return
         reports = self.world.exchange_metadata({"hash": self._hash_of_the_model()})
@@ -248,30 +250,30 @@ class SiteWeights(ShardedWeights):
                 samples += samples_of({name: whole})
                 self.model.overwrite(name, self.world.broadcast(whole.reshape(1, -1)))
             if not Drift(self.world).warn_of_a_fault("at the end", self.model.trained, samples, self.optimizer):
-                logger.warning("the sites' models differ, as happens on different processors: all get the first site's")
+                logger.warning("the workers' models differ, as happens on different processors: all get the first worker's")
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     @property
     def _divided_state(self) -> DividedState:
-        """The strategy's state, in a site whose processes own whole parameters."""
+        """The strategy's state, in a shard group whose processes own whole parameters."""
         assert isinstance(self._state, DividedState)
         return self._state
 
     def settling(self) -> AbstractContextManager[None]:
         return self.live()
 
-    # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. A *piece* is one
+    # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. A *parameter state* is one
     # parameter's part of a strategy's state. The *small state* is the rest, such as counters, and is equal in all processes.
 
-    def pieces(self, with_local: bool = True) -> dict[str, Tensor]:
-        return self._state.pieces() if with_local else self._divided_state.pieces_of(self.strategy.shared)
+    def parameter_states(self, with_local: bool = True) -> dict[str, Tensor]:
+        return self._state.parameter_states() if with_local else self._divided_state.by_parameter(self.strategy.shared)
 
-    def own_pieces(self, saved: Pieces) -> dict[str, Tensor]:
-        return self._state.own_pieces(saved)
+    def own_parameter_states(self, saved: SavedStates) -> dict[str, Tensor]:
+        return self._state.own_parameter_states(saved)
 
-    def take_pieces(self, restored: dict[str, Tensor], saved: Pieces) -> None:
-        self._state.take_pieces(restored)
+    def restore_parameter_states(self, restored: dict[str, Tensor], saved: SavedStates) -> None:
+        self._state.restore_parameter_states(restored)
         if isinstance(self.strategy, HasStatesByParameter):
             errors = self._state.server_errors(saved)
             if errors:
@@ -288,7 +290,9 @@ class SiteWeights(ShardedWeights):
         if not self.strategy.replicated and "sharded" not in state_dict.get("optimizer", {}):
             raise ValueError("the state is of a whole model, and this one is sharded: load only the weights, before attach()")
         # In earlier releases, only the leader has saved all of the state that is equal in all processes.
-        small, driver = self.site.from_leader(lambda: (self._state.small(state_dict["strategy"]), state_dict.get("driver", {})))
+        small, driver = self.shard_group.from_leader(
+            lambda: (self._state.small(state_dict["strategy"]), state_dict.get("driver", {}))
+        )
         states = state_dict["strategy"]
         if self._is_of_former_shard_owners(state_dict):
             states = self._moved_to_own_shards(states, driver)

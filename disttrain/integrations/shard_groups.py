@@ -1,7 +1,8 @@
 """The weights of models under FSDP2 in a run without ``join``. Its workers are fixed, and all share one process group.
 
-A *site*, or sharded worker, is the processes that hold one copy of the model together, usually those of one host. FSDP exchanges
-inside a site, and the strategy between sites. `meshes.py` finds the sites, and picks one of these classes.
+A *shard group*, or sharded worker, is the processes that hold one copy of the model together, usually those of one host. FSDP
+exchanges inside a shard group, and the strategy between shard groups. `meshes.py` finds the shard groups, and picks one of these
+classes.
 
 They add to `driver/sharded/` the refusals and warnings that a loop with ``attach`` needs.
 """
@@ -17,10 +18,10 @@ from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.copies import averages_of
 from disttrain.driver.model_state.weights import Take
+from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart, part_for
-from disttrain.driver.sharded.site_weights import SiteWeights
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.integrations.beginning import Starter
 from disttrain.integrations.request import Request
@@ -29,8 +30,8 @@ from disttrain.optim.several import members_of
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import counted_steps
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.site_group import ShardGroup
-from disttrain.worlds.site_world import SiteWorld
+from disttrain.worlds.shard_group import ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
 
 class PlainFSDP(ShardedWeights):
@@ -46,22 +47,22 @@ class PlainFSDP(ShardedWeights):
         return False
 
 
-class FixedSite(SiteWeights):
+class FixedShardGroup(ExchangedWeights):
     """The weights of one of several sharded workers."""
 
     def begin_step(self, steps_made: int) -> None:
         if self._writes.was_loaded and counted_steps(self.strategy):
-            raise UserError("weights were loaded in the middle of a run of sharded sites, whose rounds would undo that: load "
+            raise UserError("weights were loaded in the middle of a run of sharded workers, whose rounds would undo that: load "
                             "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
         super().begin_step(steps_made)
 
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
         super().merge(catch_up, take)
         if averages_of(self.module):
-            logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
+            logger.warning("this worker is sharded, so the workers' averages of the weights are not merged: each keeps its own")
 
     def merge_average(self, average: nn.Module) -> None:
-        raise UserError("merge_average() needs whole models, and the sites' are sharded: leave it out")
+        raise UserError("merge_average() needs whole models, and the workers' are sharded: leave it out")
 
 
 class ShardedStarter(Starter):
@@ -69,13 +70,13 @@ class ShardedStarter(Starter):
 
     needs_ddp = False
 
-    def __init__(self, world: SiteWorld, model: nn.Module, request: Request, part: ShardedPart | OwnShards) -> None:
+    def __init__(self, world: ShardedWorld, model: nn.Module, request: Request, part: ShardedPart | OwnShards) -> None:
         super().__init__(world, model, request)
         self._part = part
 
     def _attach(self, strategy: Strategy, seed: int) -> Attachment:
-        assert isinstance(self.world, SiteWorld)
-        weights = FixedSite(self.model, strategy, self._part, self.world, seed)
+        assert isinstance(self.world, ShardedWorld)
+        weights = FixedShardGroup(self.model, strategy, self._part, self.world, seed)
         weights.merge_buffers(may_average=False)
         attached = Attachment(weights, weights.new_route())
         attached.allow_uneven_ends()
@@ -83,33 +84,34 @@ class ShardedStarter(Starter):
 
 
 def part_of(
-    module: nn.Module, optimizer: Optimizer, request: Request, site: ShardGroup | None = None, has_peers: bool = False
+    module: nn.Module, optimizer: Optimizer, request: Request, shard_group: ShardGroup | None = None, has_peers: bool = False
 ) -> ShardedPart | OwnShards | None:
     """Returns this process's part of a sharded module; None if the module is whole. All processes raise the same UserError.
 
-    Without a ``site``, all processes form one. ``has_peers`` says that all sites are fixed and equally large, so that each
-    process can send directly to its counterparts. The site's processes also get its first one's buffers and unsharded parameters.
+    Without a ``shard_group``, all processes form one. ``has_peers`` says that all shard groups are fixed and equally large, so
+    that each process can send directly to its counterparts. The shard group's processes also get its first one's buffers and
+    unsharded parameters.
     """
     if not sharded_parts(module):
         return None
-    if site is None:
+    if shard_group is None:
         prepare_gloo()
     with users_mistakes():
-        part = part_for(module, request.strategy, site or ShardGroup(), has_peers)
+        part = part_for(module, request.strategy, shard_group or ShardGroup(), has_peers)
     check_sharded(module, optimizer, request)
-    start_from_one_model(module, part.site)
+    start_from_one_model(module, part.shard_group)
     known_packages = ("torch.optim.", "disttrain.")
     foreign = [member for member in members_of(optimizer) if not type(member).__module__.startswith(known_packages)]
-    if part.site.is_leader and foreign:
+    if part.shard_group.is_leader and foreign:
         logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
-                       "in a sharded site they do not follow the rounds")  # fmt: skip
+                       "in a sharded worker they do not follow the rounds")  # fmt: skip
     return part
 
 
 def check_sharded(module: nn.Module, optimizer: Optimizer, request: Request) -> None:
     """Raises a UserError if the optimizer or the scaler does not suit a module that holds its shards now."""
     if request.scaler is not None and request.scaler.is_enabled():
-        raise UserError("a sharded site takes no GradScaler: compute in bfloat16 or float32")
+        raise UserError("a sharded worker cannot use a GradScaler: compute in bfloat16 or float32")
     known = {id(parameter) for parameter in module.parameters()}
     if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
         raise UserError("the optimizer has parameters that the sharded model does not have: build it after fully_shard")

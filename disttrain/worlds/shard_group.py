@@ -1,7 +1,7 @@
 """Collectives among the processes of one worker. Rank 0 is the *leader*, and the others are *followers*.
 
-A *worker*, also called a *site*, trains one replica of the model. It has several processes if FSDP shards that replica. Other
-code reaches them as ``world.site``.
+A *worker*, also called a *shard group*, trains one replica of the model. It has several processes if FSDP shards that replica.
+Other code reaches them as ``world.shard_group``.
 
 All processes run the same code. The leader alone evaluates whatever depends on a clock, a file or the hub, and broadcasts the
 result. So all take the same branch.
@@ -27,7 +27,7 @@ MAIN = 0
 """The channel (gloo's message tag) of the training thread. Every lane needs one of its own."""
 
 
-class SiteGroup:
+class BaseShardGroup:
     """The group of a worker that has one process, so every collective is trivial. :class:`ShardGroup` is that of several."""
 
     rank = 0
@@ -58,7 +58,7 @@ class SiteGroup:
         return own
 
 
-class ShardGroup(SiteGroup):
+class ShardGroup(BaseShardGroup):
     """The processes that share a sharded model, in a gloo ``group`` that serves nothing else; by default, all processes.
 
     All processes must make the same calls in the same order. Only the training thread calls ``from_leader``, ``sum``, ``max`` and
@@ -91,9 +91,9 @@ class ShardGroup(SiteGroup):
     def check_in_step(self) -> None:
         """Raises a RuntimeError where a collective would hang: after a one-sided error, or inside ``from_leader``."""
         if self._failure is not None:
-            raise RuntimeError("an earlier error has put this site's processes out of step: start it again") from self._failure
+            raise RuntimeError("an earlier error has put this worker's processes out of step: start it again") from self._failure
         if self._leader_is_alone:
-            raise RuntimeError("a call inside from_leader() needs the site's other processes, which wait for its result")
+            raise RuntimeError("a call inside from_leader() needs the worker's other processes, which wait for its result")
 
     def broadcast(self, tensor: Tensor) -> Tensor:
         """Broadcasts from the leader. A tensor on a GPU takes torch's default group, which must then have the same processes."""

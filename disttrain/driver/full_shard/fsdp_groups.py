@@ -1,4 +1,4 @@
-"""Reads FSDP2's inner objects for the route of a full shard. A *block* is one of its ``FSDPParamGroup`` objects."""
+"""Reads FSDP2's inner objects for the route of a full shard. An *FSDP group* is one of its ``FSDPParamGroup`` objects."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -22,12 +22,12 @@ OWN_COLLECTIVE = (
 
 def has_replicas(module: nn.Module) -> bool:
     """Returns whether FSDP all-reduces any of a module's gradients between replicas, as on a hybrid mesh with several rows."""
-    return any(getattr(block.mesh_info, "replicate_mesh_size", 1) > 1 for block in parameter_groups(module))
+    return any(getattr(fsdp_group.mesh_info, "replicate_mesh_size", 1) > 1 for fsdp_group in parameter_groups(module))
 
 
-def shard_group_of(block: Any) -> Any:
-    """Returns the process group over which a block is sharded; None if it is only replicated."""
-    return getattr(block.mesh_info, "shard_process_group", None)
+def process_group_of(fsdp_group: Any) -> Any:
+    """Returns the process group over which an FSDP group is sharded; None if it is only replicated."""
+    return getattr(fsdp_group.mesh_info, "shard_process_group", None)
 
 
 def sharded_modules() -> list[nn.Module]:
@@ -44,14 +44,14 @@ def outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:
     return [module for module in modules if module not in inner]
 
 
-def is_a_last_pass(block: Any) -> bool:
+def is_a_last_pass(fsdp_group: Any) -> bool:
     """Returns False if the loop has told FSDP that more backward passes follow in this step."""
-    return bool(block.all_reduce_grads and block.modules[0]._get_fsdp_state()._state_ctx.is_last_backward)
+    return bool(fsdp_group.all_reduce_grads and fsdp_group.modules[0]._get_fsdp_state()._state_ctx.is_last_backward)
 
 
-def gathered_dtype(block: Any, parameter: Any) -> torch.dtype:
+def gathered_dtype(fsdp_group: Any, parameter: Any) -> torch.dtype:
     dtype: torch.dtype = parameter.sharded_param.dtype
-    return (block.mp_policy.param_dtype or dtype) if dtype.is_floating_point else dtype
+    return (fsdp_group.mp_policy.param_dtype or dtype) if dtype.is_floating_point else dtype
 
 
 def row_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], num_processes: int) -> Row:
@@ -61,17 +61,17 @@ def row_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[tor
     return tuple(Shard(*each) for each in zip(names, shapes, (size.numel() for size in sizes), dtypes, strict=True))
 
 
-def gathers_plain_tensors(block: Any) -> bool:
+def gathers_plain_tensors(fsdp_group: Any) -> bool:
     """Returns False if a tensor subclass decides what is gathered, as torchao's do for 8 and 4 bits."""
-    return not any(hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather") for parameter in block.fsdp_params)
+    return not any(hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather") for parameter in fsdp_group.fsdp_params)
 
 
-def has_a_gradient(block: Any, parameter: Any) -> bool:
+def has_a_gradient(fsdp_group: Any, parameter: Any) -> bool:
     """Returns whether FSDP is about to put a parameter into its buffer of gradients."""
     gathered = getattr(parameter, "_unsharded_param", None)
     if gathered is None:
         return False
-    sends_zeros = getattr(block, "reduce_scatter_unused_params", False) and gathered.requires_grad
+    sends_zeros = getattr(fsdp_group, "reduce_scatter_unused_params", False) and gathered.requires_grad
     return bool(gathered.grad is not None or parameter.unsharded_accumulated_grad is not None or sends_zeros)
 
 
@@ -89,8 +89,8 @@ def is_replaceable(collective: Any) -> bool:
     return type(collective).__module__.startswith((TORCHS_OWN, "disttrain."))
 
 
-def refuse_own_collectives(block: Any) -> None:
-    for name, collective in (("all-gather", block._all_gather_comm), ("reduce-scatter", block._reduce_scatter_comm)):
+def refuse_own_collectives(fsdp_group: Any) -> None:
+    for name, collective in (("all-gather", fsdp_group._all_gather_comm), ("reduce-scatter", fsdp_group._reduce_scatter_comm)):
         if not is_replaceable(collective):
             kind = type(collective).__name__
             raise UserError(OWN_COLLECTIVE.format(collective=name, kind=kind, setter=name.replace("-", "_")))

@@ -1,7 +1,8 @@
-"""Lets the several processes of an FSDP worker (a *site*) act as one rank towards the other workers.
+"""Lets the several processes of an FSDP worker (a *shard group*) act as one rank towards the other workers.
 
 A *world* is a strategy's process group, whose ranks are workers. A *lane* is a world with a background thread, and a *job* is a
-function that runs there. Each of the site's processes runs the strategy on the parameters that it owns, with a ``SiteWorld``.
+function that runs there. Each of the shard group's processes runs the strategy on the parameters that it owns, with a
+``ShardedWorld``.
 
 Only the *leader*, the worker's rank 0, is connected to the other workers. The *followers* communicate through it:
 
@@ -11,7 +12,7 @@ Only the *leader*, the worker's rank 0, is connected to the other workers. The *
   result to the followers.
 
 That relay is slow: it passes the leader's memory and one connection. So among fixed hosts of equal size, gradients and updates go
-around it. Each process sends its own part to its *peers*, the processes at its place in the other hosts.
+around it. Each process sends its own part to its *peers*, the processes with its local rank in the other hosts.
 
 All processes of a worker must make the same calls, and start the same jobs, in the same order.
 
@@ -34,7 +35,7 @@ from disttrain.worlds.around import WorldWrapper
 from disttrain.worlds.messages import ONE_VECTOR, Attendance, Codec, Message, Refusal, Result
 from disttrain.worlds.model_part import FILLER, ModelPart
 from disttrain.worlds.pipelined_lane import PipelinedLane
-from disttrain.worlds.site_group import MAIN, ShardGroup, Value
+from disttrain.worlds.shard_group import MAIN, ShardGroup, Value
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.torch_world import TorchLane, TorchWorld
 from disttrain.worlds.traffic import Traffic
@@ -45,40 +46,42 @@ LEADER_ATTRIBUTES = ("size", "rank", "ids", "positions", "elastic", "is_private"
 """The attributes that followers take from the leader's world."""
 
 
-class SitePeers(NamedTuple):
-    """A process's direct connection to its peers, in a run whose sites are fixed and have equally many processes."""
+class ShardPeers(NamedTuple):
+    """A process's direct connection to its peers, in a run whose shard groups are fixed and have equally many processes."""
 
     everybody: TorchWorld
-    """The world of all sites' processes."""
+    """The world of all shard groups' processes."""
     across: Sequence[int]
-    """The ranks in it of the processes at this place, one of each site."""
+    """The ranks in it of the processes with this local rank, one of each shard group."""
 
 
-class SiteWorld(WorldWrapper):
-    """The run's workers, as one process of a sharded ``site`` sees them. The leader passes its world as ``outer``, others None.
+class ShardedWorld(WorldWrapper):
+    """The run's workers, as one process of a ``shard_group`` sees them. Only the leader passes an ``outer`` world.
 
-    Only the training thread may call it. Jobs use a :class:`SiteLane`.
+    Only the training thread may call it. Jobs use a :class:`ShardedLane`.
 
     Attributes:
         peers: None if all messages pass the leader.
         on_start: is called before each job starts. In an elastic run, the leader's lane then reads some weights of the common
-            model for a checksum, which is a collective of the site. The followers make their matching call here.
+            model for a checksum, which is a collective of the shard group. The followers make their matching call here.
     """
 
-    site: ShardGroup
+    shard_group: ShardGroup
 
-    def __init__(self, site: ShardGroup, outer: World | None, device: torch.device, peers: SitePeers | None = None) -> None:
+    def __init__(
+        self, shard_group: ShardGroup, outer: World | None, device: torch.device, peers: ShardPeers | None = None
+    ) -> None:
         super().__init__(outer or StackedWorld(1))  # a follower exchanges nothing in its inner world
-        self.site = site
+        self.shard_group = shard_group
         self.device = device
         self.peers = peers
-        attributes = site.from_leader(lambda: {name: getattr(outer, name) for name in LEADER_ATTRIBUTES})
+        attributes = shard_group.from_leader(lambda: {name: getattr(outer, name) for name in LEADER_ATTRIBUTES})
         vars(self).update(attributes)
         self.on_start: Callable[[], object] = lambda: None
         self.whole: Sequence[Fragment] = ()
         self.kept: Sequence[Sequence[Fragment]] = ()
-        self._lanes: list[SiteLane] = []
-        self._num_parts = site.from_leader(lambda: self.inner.num_parts)
+        self._lanes: list[ShardedLane] = []
+        self._num_parts = shard_group.from_leader(lambda: self.inner.num_parts)
 
     def divide(self, part: ModelPart, whole: Sequence[Fragment], kept: Sequence[Sequence[Fragment]]) -> None:
         """Stores how the model is sharded: this process's ``part``, the ``whole`` fragments, and what each rank has ``kept``.
@@ -89,7 +92,7 @@ class SiteWorld(WorldWrapper):
         self.whole = whole
         self.kept = kept
 
-    def with_part(self, part: ModelPart) -> "SiteWorld":
+    def with_part(self, part: ModelPart) -> "ShardedWorld":
         """Returns the same world for a second strategy, which has another ``part`` of the model."""
         world = copy.copy(self)
         world.part = part
@@ -102,26 +105,28 @@ class SiteWorld(WorldWrapper):
 
     @property
     def outer(self) -> World:
-        """The world between the sites' leaders. It is outside the site, but this wrapper holds it as ``inner``."""
+        """The world between the shard groups' leaders. It is outside the shard group, but this wrapper holds it as ``inner``."""
         return self.inner
 
     @property
     def members(self) -> list[int]:
         """The present workers. Only the leader knows who has joined or left, so a follower assumes the run's original workers."""
-        return self.inner.members if self.site.is_leader else list(range(self.size))
+        return self.inner.members if self.shard_group.is_leader else list(range(self.size))
 
     @property
     def num_parts(self) -> int:
-        """The number of parts of the data set. Everywhere else in this module, a part is a process's piece of the model."""
+        """The number of parts of the data set. Everywhere else in this module, a part is a process's slice of the model."""
         return self._num_parts
 
     def note_members(self) -> None:
         """Broadcasts the leader's ``num_parts``, and whether an original worker is missing. The next batches depend on both."""
-        self._num_parts, self.lacks_founders = self.site.from_leader(lambda: (self.inner.num_parts, self.inner.lacks_founders))
+        self._num_parts, self.lacks_founders = self.shard_group.from_leader(
+            lambda: (self.inner.num_parts, self.inner.lacks_founders)
+        )
 
     def once(self, act: Callable[[World], Value]) -> Value:
-        """Calls ``act`` with the leaders' world in the leader alone, and returns its result in all of the site's processes."""
-        return self.site.from_leader(lambda: act(self.inner))
+        """Calls ``act`` with the leaders' world in the leader alone, and returns its result in the whole shard group."""
+        return self.shard_group.from_leader(lambda: act(self.inner))
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         """Returns a lane of all workers.
@@ -135,32 +140,34 @@ class SiteWorld(WorldWrapper):
             return self._lane_of_peers(name, self.peers)
         if self.elastic and self._lanes:  # all lanes of an elastic run are one
             return self._lanes[-1]
-        inner = self.inner.lane(name) if self.site.is_leader else _FollowersLane(self, name)
+        inner = self.inner.lane(name) if self.shard_group.is_leader else _FollowersLane(self, name)
         assert isinstance(inner, TorchLane)
-        lane_class = SiteLane if self.peers is None else PeersLane
+        lane_class = ShardedLane if self.peers is None else PeersLane
         self._lanes.append(lane_class(self, inner, channel=MAIN + 1 + len(self._lanes)))
         return self._lanes[-1]
 
-    def _lane_of_peers(self, name: str, peers: SitePeers) -> Lane:
+    def _lane_of_peers(self, name: str, peers: ShardPeers) -> Lane:
         """Returns a lane straight to the peers. It has this worker's identity, and counts into this worker's traffic."""
         lane = peers.everybody.lane(name, peers.across, in_step=True)
         lane.ids = self.ids
         lane.traffic = self.traffic
         lane.debug = self.debug
-        lane.site = self.site
+        lane.shard_group = self.shard_group
         lane.part = self.part
-        lane.hosts = self.inner.hosts._replace(copies=float(self.site.size))  # each process of the site has such a lane
+        lane.hosts = self.inner.hosts._replace(
+            copies=float(self.shard_group.size)
+        )  # each process of the shard group has such a lane
         return lane
 
     def lane_inside(self, name: str) -> Lane:
-        """Returns a lane of this site's own processes, for what every step needs. Its bytes are not counted."""
+        """Returns a lane of this shard group's own processes, for what every step needs. Its bytes are not counted."""
         assert self.peers is not None
-        lane = self.peers.everybody.lane(name, self.site.ranks, in_step=True)
+        lane = self.peers.everybody.lane(name, self.shard_group.ranks, in_step=True)
         lane.traffic = Traffic()
         return lane
 
     def for_updates(self, name: str) -> World:
-        """Returns a lane even in a fixed run, because only a :class:`SiteLane` can exchange the processes' parts."""
+        """Returns a lane even in a fixed run, because only a :class:`ShardedLane` can exchange the processes' parts."""
         return self.lane(name)
 
     def exchange_update(self, message: Message) -> Result:
@@ -176,7 +183,7 @@ class SiteWorld(WorldWrapper):
 class _FollowersLane(PipelinedLane):
     """Runs a follower's jobs in the same order as the leader's lane runs its own. It has no process group and no primitives."""
 
-    def __init__(self, world: SiteWorld, name: str) -> None:
+    def __init__(self, world: ShardedWorld, name: str) -> None:
         vars(self).update({attribute: getattr(world, attribute) for attribute in LEADER_ATTRIBUTES})
         self.traffic = world.traffic
         self.debug = world.debug
@@ -188,19 +195,20 @@ class _FollowersLane(PipelinedLane):
         return False
 
 
-class SiteLane(WorldWrapper, Lane):
-    """A lane of a :class:`SiteWorld`. It wraps the real lane in the leader, and a ``_FollowersLane`` in a follower.
+class ShardedLane(WorldWrapper, Lane):
+    """A lane of a :class:`ShardedWorld`. It wraps the real lane in the leader, and a ``_FollowersLane`` in a follower.
 
-    The training thread starts jobs, which run in the wrapped lane's threads. The processes' jobs send to each other on the site's
-    gloo group, with ``channel`` as the tag. So their messages never mix with those of the training thread or of another lane.
+    The training thread starts jobs, which run in the wrapped lane's threads. The processes' jobs send to each other on the shard
+    group's gloo group, with ``channel`` as the tag. So their messages never mix with those of the training thread or of another
+    lane.
     """
 
     inner: TorchLane
-    site: ShardGroup
+    shard_group: ShardGroup
 
-    def __init__(self, world: SiteWorld, lane: TorchLane, channel: int) -> None:
+    def __init__(self, world: ShardedWorld, lane: TorchLane, channel: int) -> None:
         super().__init__(lane)
-        self.site = world.site
+        self.shard_group = world.shard_group
         self.part = world.part
         self.rows = lane.rows
         self.flights = WeakSet[InFlight]()
@@ -218,7 +226,7 @@ class SiteLane(WorldWrapper, Lane):
         return self._start_job(self.inner.start_pipelined, job, arguments)
 
     def _start_job(self, start: Callable[..., InFlight], job: Callable[..., Any], arguments: tuple[Any, ...]) -> InFlight:
-        self.site.check_in_step()
+        self.shard_group.check_in_step()
         self._world.on_start()
         flight = start(job, *arguments)
         self.flights.add(flight)
@@ -232,26 +240,26 @@ class SiteLane(WorldWrapper, Lane):
         """Runs in a follower's job: calls ``send``, and returns the leader's answer."""
         assert isinstance(self.inner, PipelinedLane)
         with self.inner.receiving(send):
-            return self.site.await_answer(self._channel)
+            return self.shard_group.await_answer(self._channel)
 
     def once(self, act: Callable[[World], Value]) -> Value:
-        """Like :meth:`SiteWorld.once`, but in a job: the leader calls ``act`` with the real lane."""
+        """Like :meth:`ShardedWorld.once`, but in a job: the leader calls ``act`` with the real lane."""
 
         @wraps(act)
         def job() -> Value:
-            if self.site.is_leader:
-                return self.site.answer(lambda: act(self.inner), self._channel)
+            if self.shard_group.is_leader:
+                return self.shard_group.answer(lambda: act(self.inner), self._channel)
             return self._await_leader()
 
         return self._in_a_job(job)
 
     def over_parts(self, values: Tensor) -> Tensor:
-        """Sums small ``values`` over the site's processes, in a job. Nothing is sent to other workers."""
+        """Sums small ``values`` over the shard group's processes, in a job. Nothing is sent to other workers."""
 
         def job() -> Any:
-            collect = partial(self.site.collect, values.cpu(), self._channel)
-            if self.site.is_leader:
-                return self.site.answer(lambda: sum(collect()), self._channel)
+            collect = partial(self.shard_group.collect, values.cpu(), self._channel)
+            if self.shard_group.is_leader:
+                return self.shard_group.answer(lambda: sum(collect()), self._channel)
             return self._await_leader(collect)
 
         total: Tensor = self._in_a_job(job)
@@ -297,17 +305,17 @@ class SiteLane(WorldWrapper, Lane):
     def _relay(self, exchange: Callable[..., Result], own: Sequence[Tensor], codec: Codec, fragment: int) -> Result:
         """Gathers the processes' parts in the leader, calls ``exchange`` there, and returns this process's part of the result."""
         sent = [vector.cpu() for vector in own]
-        if self.site.is_leader:
+        if self.shard_group.is_leader:
             result = self._relay_as_leader(exchange, sent, codec, fragment)
         else:
-            answer = self._await_leader(lambda: self.site.collect(sent, self._channel))
+            answer = self._await_leader(lambda: self.shard_group.collect(sent, self._channel))
             result = _from_plain(*answer)
         return result._replace(rows=result.rows.to(own[0].device))
 
     def _relay_as_leader(self, exchange: Callable[..., Result], own: Sequence[Tensor], codec: Codec, fragment: int) -> Result:
         whole_layout = self._world.whole[fragment].layout
         part_layouts = [fragments[fragment].layout for fragments in self._world.kept]
-        parts = self.site.collect(own, self._channel)  # parts[rank][i] is that process's part of vector i
+        parts = self.shard_group.collect(own, self._channel)  # parts[rank][i] is that process's part of vector i
         wholes = [_joined(codec, rows, part_layouts, whole_layout) for rows in zip(*parts, strict=True)]
 
         def part_for(whole: Result, rank: int) -> Result:
@@ -316,17 +324,17 @@ class SiteLane(WorldWrapper, Lane):
         def answer_for(whole: Result, rank: int) -> list[Any]:
             return _as_plain(part_for(whole, rank))
 
-        whole = self.site.answer(lambda: exchange(self.inner, *wholes), self._channel, answer_for)
+        whole = self.shard_group.answer(lambda: exchange(self.inner, *wholes), self._channel, answer_for)
         return part_for(whole, 0)
 
 
-class PeersLane(SiteLane):
+class PeersLane(ShardedLane):
     """A lane among equal hosts, which divide the model alike. Each process exchanges its part of an update with its peers.
 
     That takes gloo, and a connection of its own. All small messages still pass the leader, so that the processes decide alike.
     """
 
-    def __init__(self, world: SiteWorld, lane: TorchLane, channel: int) -> None:
+    def __init__(self, world: ShardedWorld, lane: TorchLane, channel: int) -> None:
         super().__init__(world, lane, channel)
         assert world.peers is not None
         self._peers = world.peers.everybody.lane(f"parts of {lane.name}", world.peers.across)
@@ -359,14 +367,14 @@ class PeersLane(SiteLane):
         return self._in_a_job(job)
 
     def _count(self, own: Traffic) -> None:
-        """Counts the bytes of all the site's processes, whose parts differ in size."""
+        """Counts the bytes of all the shard group's processes, whose parts differ in size."""
         payload_bytes, wire_bytes = self.over_parts(torch.tensor([own.payload_bytes, own.wire_bytes], device="cpu"))
         self.traffic.add(int(payload_bytes), int(wire_bytes))
 
 
 def _joined(codec: Codec, parts: Sequence[Tensor], part_layouts: Sequence[Layout], whole_layout: Layout) -> Tensor:
     """Joins the processes' rows ``parts`` into rows with the ``whole_layout``."""
-    _, row_length = codec.places(whole_layout)
+    _, row_length = codec.slices(whole_layout)
     whole = parts[0].new_zeros(len(parts[0]), row_length)
     for part, part_layout in zip(parts, part_layouts, strict=True):
         _copy(codec, part, part_layout, whole, whole_layout)
@@ -377,9 +385,9 @@ def _part_of(whole: Result, codec: Codec, whole_layout: Layout, part_layout: Lay
     """Cuts the parameters of ``part_layout`` out of a result, for the process that has ``sent`` that row."""
     if whole.is_mean:
         codec = codec.of_the_mean
-    _, row_length = codec.places(part_layout)
+    _, row_length = codec.slices(part_layout)
     rows = whole.rows.new_zeros(len(whole.rows), row_length)
-    if part_layout.units[0].name == FILLER:  # a dummy parameter, in a process that owns nothing of this fragment
+    if part_layout.params[0].name == FILLER:  # a dummy parameter, in a process that owns nothing of this fragment
         filler = codec.zeros(1, rows) if whole.is_mean else sent
         rows[:, : filler.shape[1]] = filler
     _copy(codec, whole.rows, whole_layout, rows, part_layout)
@@ -388,16 +396,16 @@ def _part_of(whole: Result, codec: Codec, whole_layout: Layout, part_layout: Lay
 
 def _copy(codec: Codec, source: Tensor, source_layout: Layout, target: Tensor, target_layout: Layout) -> None:
     """Copies the parameters that two messages have in common."""
-    source_places, _ = codec.places(source_layout)
-    target_places, _ = codec.places(target_layout)
-    for name in source_places.keys() & target_places.keys():
-        target[:, target_places[name]] = source[:, source_places[name]]
+    source_slices, _ = codec.slices(source_layout)
+    target_slices, _ = codec.slices(target_layout)
+    for name in source_slices.keys() & target_slices.keys():
+        target[:, target_slices[name]] = source[:, source_slices[name]]
 
 
 def _as_plain(result: Result) -> list[Any]:
-    """Turns a result into tensors and plain values, because the site's messages (`packing.py`) can hold nothing else."""
+    """Turns a result into tensors and plain values, because the shard group's messages (`packing.py`) can hold nothing else."""
     attendance = result.attendance
-    lists = {"contributors": list(attendance.contributors), "places": list(attendance.places)}
+    lists = {"contributors": list(attendance.contributors), "indices": list(attendance.indices)}
     return [result.rows, result.is_mean, asdict(attendance) | lists]
 
 
