@@ -1,4 +1,4 @@
-# Gradients in four bits, at about DDP's loss and with DDP's hyperparameters. Take this between hosts on Ethernet.
+# Gradients in four bits, at about DDP's loss and with DDP's hyperparameters. Use this between hosts on Ethernet.
 # If workers still wait for the network, add bits: 2.
 model: {name: plm, width: 128, layers: 4, heads: 4}
 data: {name: python_source, sequence_length: 128}

@@ -578,7 +578,7 @@ class CompressedMeanConfig(Config):
     @classmethod
     def _fits_the_compressor(cls, value: Feedback, info: ValidationInfo) -> Feedback:
         if isinstance(value, CompactEF14) and not cls.is_for_gradients:
-            raise ValueError(f"feedback {value.name} is only for the gradients of quantized and compressed: take ef14")
+            raise ValueError(f"feedback {value.name} is only for the gradients of quantized and compressed: use ef14")
         if "compressor" in info.data:
             value.fitted_to(info.data["compressor"])
         return value
@@ -588,7 +588,7 @@ class CompressedMeanConfig(Config):
     def _can_reduce(cls, value: ReducerName, info: ValidationInfo) -> ReducerName:
         compressor = info.data.get("compressor")
         if isinstance(compressor, PowerSGD) and value not in ("auto", "all_reduce"):
-            raise ValueError(f"reducer {value} is not for PowerSGD, whose factors are averaged by all-reduce: take auto")
+            raise ValueError(f"reducer {value} is not for PowerSGD, whose factors are averaged by all-reduce: use auto")
         if value == "all_reduce" and compressor is not None and not compressor.is_linear:
-            raise ValueError(f"reducer all_reduce sums payloads, and those of {compressor.name} cannot be summed: take auto")
+            raise ValueError(f"reducer all_reduce sums payloads, and those of {compressor.name} cannot be summed: use auto")
         return value

@@ -62,7 +62,7 @@ class Feedback(ComponentConfig):
             raise ValueError(f"{type(compressor).__name__}.bound() must return Contraction(delta), but returns {bound!r}")
         remedy = "unbiased=false" if getattr(compressor, "unbiased", False) else "another compressor, such as int8 or low_bit"
         kind = type(compressor).__name__
-        raise ValueError(f"error feedback needs a contraction, which {kind} is not: take feedback none, or {remedy}")
+        raise ValueError(f"error feedback needs a contraction, which {kind} is not: use feedback none, or {remedy}")
 
     def start(self, g: Tensor, mean: Tensor, new: State) -> None:
         """Initializes the ``new`` states after a warm-up step, which has averaged ``g [L, d]`` exactly to ``mean [1, d]``."""
@@ -101,7 +101,7 @@ class NoFeedback(Feedback):
     def fitted_to(self, compressor: Compressor) -> Self:
         values = getattr(compressor, "coder", compressor)  # a sparsifier's compressor for the entries that it keeps
         if isinstance(values, LowBit) and values.bits == 2:
-            raise ValueError("2-bit values lose too much without error feedback: take 4 bits, or feedback ef14")
+            raise ValueError("2-bit values lose too much without error feedback: use 4 bits, or feedback ef14")
         return self
 
 
@@ -216,7 +216,7 @@ class EControl(EF21):
         if self.eta is not None and self.eta > 2 * delta:
             raise ValueError(
                 f"eta={self.eta:g} feeds back more than the compressor can send, and diverges: {type(compressor).__name__} has "
-                f"δ = {delta:.4g}, so take eta ≤ 2δ = {2 * delta:.4g} (null: δ), or keep more entries"
+                f"δ = {delta:.4g}, so use eta ≤ 2δ = {2 * delta:.4g} (null: δ), or keep more entries"
             )
         return self.model_copy(update={"eta": delta if self.eta is None else self.eta})
 

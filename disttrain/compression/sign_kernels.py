@@ -26,7 +26,7 @@ LEAST_ENTRIES = 2**17
 def library() -> ctypes.CDLL | None:
     """Returns the compiled loops, or None if this host cannot make them."""
     loaded = compiled_library(
-        Path(__file__).with_suffix(".c"), "-O3", "signs take longer to code on this host, with the same result"
+        Path(__file__).with_suffix(".c"), "-O3", "signs take longer to compress on this host, with the same result"
     )
     if loaded is not None:
         loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64]

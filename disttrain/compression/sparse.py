@@ -173,7 +173,7 @@ class BlockTopK(Sparsifier):
     def check_settings(self) -> None:
         if self.ratio * self.block < 0.5:
             raise ValueError(
-                f"ratio={self.ratio} of block={self.block} is less than half an entry: take block ≥ {round(1 / self.ratio)}"
+                f"ratio={self.ratio} of block={self.block} is less than half an entry: use block ≥ {round(1 / self.ratio)}"
             )
 
     @property

@@ -73,7 +73,7 @@ def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
         settings.stamp = _stamp(text, settings.tree)
     elif not reading.problems:
         is_empty = reading.value is None
-        settings.add_problem((), "empty; write {} to take every default" if is_empty else "must hold keys and values")
+        settings.add_problem((), "empty; write {} to use every default" if is_empty else "must hold keys and values")
     return settings
 
 

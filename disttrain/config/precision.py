@@ -36,5 +36,5 @@ def fastest_on(device: torch.device, may_scale: bool = True) -> Precision:
     if major < FIRST_WITH_FLOAT16 or any(part in torch.cuda.get_device_name(device) for part in WITHOUT_MATRIX_UNITS):
         return Precision("fp32", "this GPU is no faster in 16 bits")
     if not may_scale:
-        return Precision("fp32", "this GPU has no bfloat16, and fsdp takes no GradScaler")
+        return Precision("fp32", "this GPU has no bfloat16, and fsdp cannot use a GradScaler")
     return Precision("fp16", "this GPU has no bfloat16")

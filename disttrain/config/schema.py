@@ -51,7 +51,7 @@ from disttrain.tasks.objectives import NextToken, Objective
 def check_full_shard(strategy: StrategyConfig) -> None:
     """Raises a ValueError unless a model that is sharded over all hosts can train under a strategy."""
     if not isinstance(strategy, DDPConfig) and not keeps_a_full_shard(strategy):
-        raise ValueError(f"with these settings, {strategy.name} needs a model on each host, which sharding=full lacks: take the "
+        raise ValueError(f"with these settings, {strategy.name} needs a model on each host, which sharding=full lacks: use the "
                          "strategy quantized without a delay, or sharding=fsdp")  # fmt: skip
     check_strategy(strategy.model_copy(update={"group_size": None}) if keeps_a_full_shard(strategy) else strategy)
 
@@ -151,7 +151,7 @@ class CheckpointConfig(Config):
     only."""
     best_is: Literal["lowest", "highest"] | None = None
     """Which value of that metric is the best. null: the lowest of losses, errors and perplexities, and the highest of scores such
-    as accuracy, F1, AUROC, Dice, BLEU, reward and margin. For any other name, the run says which it takes."""
+    as accuracy, F1, AUROC, Dice, BLEU, reward and margin. For any other name, the run says which it uses."""
 
     def check_settings(self) -> None:
         if self.best_is is not None and self.best is None:
@@ -319,7 +319,7 @@ class RunConfig(Config):
         if value.own_data and getattr(info.data.get("partition"), "name", "none") != "none":
             raise ValueError("own_data=true leaves each host its own data, and partition divides common ones: remove one of them")
         if value.own_data and strategy is not None and not ((built := strategy.build()).replicated or built.one_result):
-            raise ValueError(f"own_data=true counts hosts by their samples, which {strategy.name} cannot: take auto or thin_link")
+            raise ValueError(f"own_data=true counts hosts by their samples, which {strategy.name} cannot: use auto or thin_link")
         counts_steps = "federated" in info.data and info.data["federated"] is None  # a federated run counts rounds instead
         if counts_steps and value.epochs is None and value.stop_after is not None and value.stop_after > value.steps:
             raise ValueError(f"stop_after={value.stop_after} must be at most training.steps={value.steps}")

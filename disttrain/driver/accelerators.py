@@ -14,6 +14,6 @@ def refuse_other_accelerators(device: torch.device) -> None:
     """Raises a UserError unless a lane can send the gradients of a model on ``device``."""
     if exchange_device(device).type != device.type:
         raise UserError(
-            f"the model is on {device.type}, and this strategy can send gradients only from cuda or the CPU: take co2 with "
+            f"the model is on {device.type}, and this strategy can send gradients only from cuda or the CPU: use co2 with "
             "group_size=1, which sends through the host's memory, or ddp"
         )

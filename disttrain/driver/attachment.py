@@ -289,7 +289,7 @@ class Attachment(Stepping):
 
 def _refuse_to_stand_in() -> None:
     raise UserError("this host's loop has ended before the others, and FSDP's own all-reduce needs all hosts in every step: "
-                    "give them equally many batches, or take the strategy ddp_cast")  # fmt: skip
+                    "give them equally many batches, or use the strategy ddp_cast")  # fmt: skip
 
 
 def attach(

@@ -214,8 +214,8 @@ def network_lines(summary: dict[str, Any]) -> list[str]:
         lines.append(f"waiting          {_waits(summary)}")
     faster = summary.get("faster_strategy")
     if faster:
-        lines.append(f"advice           coding took {faster['coding_seconds']:.1f} s, and saved an estimated "
-                     f"{faster['saved_seconds']:.1f} s on the network: take strategy.name={faster['name']}")  # fmt: skip
+        lines.append(f"advice           compressing took {faster['coding_seconds']:.1f} s, and saved an estimated "
+                     f"{faster['saved_seconds']:.1f} s on the network: use strategy.name={faster['name']}")  # fmt: skip
     late = summary.get("late_steps")
     if late:
         lines.append(f"late rounds      the run went on for {late:,} {_noun('step', late)} meanwhile")
@@ -234,7 +234,7 @@ def _saved(sent: int, own: Mapping[str, Any]) -> str:
 def _waits(summary: dict[str, Any]) -> str:
     """Formats the shares of the time in which this worker has waited. What has no other cause counts for the network."""
     causes = {WORDS[cause]: seconds for cause, seconds in summary.get("waits", {}).items()}
-    causes["for this worker's own coding"] = summary.get("coding_seconds", 0.0)
+    causes["for this worker's own compressing"] = summary.get("coding_seconds", 0.0)
     rest = max(0.0, summary["exposed_seconds"] - sum(causes.values()))
     slower = min(rest, summary.get("waiting_for_slower_seconds", 0.0))
     causes["for a slower worker"] = slower

@@ -86,7 +86,7 @@ class FederatedConfig(RoundsConfig):
     min_completion: float = Field(0.0, ge=0, le=1)
     """The share of the cohort that must answer. With fewer answers, a simulated round changes nothing, and a real one waits."""
     decentralized: DecentralizedConfig | None = None
-    """Settings of a run without a server: {} takes every default. null: there is a server."""
+    """Settings of a run without a server: {} uses every default. null: there is a server."""
     engine: Literal["auto", "serial", "batched", "ray"] = "auto"
     """How clients are computed. batched: several at once. serial: one after another. auto: batched for small models, serial for
     large ones. ray: the same by Ray processes."""
@@ -104,16 +104,16 @@ class FederatedConfig(RoundsConfig):
         algorithm, name = self.algorithm, f"federated.algorithm.name={self.algorithm.name}"
         assert isinstance(self.ordering, SampleOrder)
         if self.cohort_size == 0:
-            yield f"cohort={self.cohort:g} of {self.clients} clients rounds to zero: take {1 / self.clients:g} or a number"
+            yield f"cohort={self.cohort:g} of {self.clients} clients rounds to zero: use {1 / self.clients:g} or a number"
         if self.cohort_size > self.clients:
             yield f"cohort={self.cohort} must be at most federated.clients={self.clients}"
         given = [f"{key}={value:g}" for key in ("momentum", "weight_decay") if (value := getattr(self, key))]
         if given and algorithm.plain_steps:
-            yield f"{name} needs plain local steps, which are sums of gradients: {' and '.join(given)} must be 0; or take fedavg"
+            yield f"{name} needs plain local steps, which are sums of gradients: {' and '.join(given)} must be 0; or use fedavg"
         if self.clip_norm is not None and not algorithm.clips:
             yield f"{name} adds up differences of gradients, which cannot be clipped: set clip_norm=null, and a smaller lr"
         if self.noise.up and algorithm.adds_up:
-            yield f"{name} adds up what clients send, and noise.up with it: set 0 (noise.down is fine), or take mifa or fedavg"
+            yield f"{name} adds up what clients send, and noise.up with it: set 0 (noise.down is fine), or use mifa or fedavg"
         chosen = {algorithm.name, self.participation.name, self.waiting.name}
         needs_a_server = self.dropout or self.min_completion or getattr(algorithm, "server_lr", 1) != 1
         if self.decentralized is not None and (needs_a_server or not chosen <= {"fedavg", "fedprox", "uniform", "trace", "all"}):
@@ -137,7 +137,7 @@ class FederatedConfig(RoundsConfig):
         if self.optimizer is not None and of_sgd:
             yield f"{of_sgd[0]} is for local steps by SGD, and optimizer has its own, such as optimizer.lr: remove one of them"
         if self.server_optimizer is not None and not self.algorithm.takes_server_optimizer:
-            yield f"{name} has a step of its own at the server: set optimizer in place of server_optimizer, or take fedavg"
+            yield f"{name} has a step of its own at the server: set optimizer in place of server_optimizer, or use fedavg"
         if self.server_optimizer is not None and self.decentralized is not None:
             yield "decentralized has no server: remove server_optimizer"
         if any(getattr(each, "sharding", None) for each in (self.optimizer, self.server_optimizer)):
@@ -150,7 +150,7 @@ class FederatedConfig(RoundsConfig):
             if not compresses(compressor):
                 continue
             if isinstance(compressor, PowerSGD) or isinstance(compressor.bound(2**20), Variance):
-                yield f"{link}: the error of {compressor.name} cannot be fed back here: take sign, low_bit, int8, top_k or cast"
+                yield f"{link}: the error of {compressor.name} cannot be fed back here: use sign, low_bit, int8, top_k or cast"
             if getattr(self.noise, link) or self.decentralized is not None:
                 yield f"{link} works neither with noise.{link} nor with decentralized: remove one of them"
         if compresses(self.up) and hasattr(self.algorithm, "compressor"):
@@ -161,7 +161,7 @@ class FederatedConfig(RoundsConfig):
     def _mean_problems(self) -> Iterator[str]:
         if not self.mean.is_plain and (self.algorithm.client_vectors or self.decentralized is not None):
             who = self.algorithm.name if self.decentralized is None else "decentralized"
-            yield f"{who} needs the exact sum of all replies: remove mean, or take fedavg or fedadam with a server"
+            yield f"{who} needs the exact sum of all replies: remove mean, or use fedavg or fedadam with a server"
         if self.cohort_size and (shortfall := self.mean.shortfall(self.cohort_size)):
             yield f"{shortfall}: raise cohort"
 

@@ -66,7 +66,7 @@ class VectorOptimizer:
                     saved[f"{number}/{name}"] = value
                 else:
                     raise UserError(f"federated.server_optimizer keeps {name}, which is neither a tensor nor a number, and so "
-                                    "cannot be saved: take another optimizer")  # fmt: skip
+                                    "cannot be saved: use another optimizer")  # fmt: skip
         return saved
 
     def restore(self, saved: Mapping[str, Tensor]) -> None:

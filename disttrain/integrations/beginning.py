@@ -79,7 +79,7 @@ class Starter:
         if sends_in_backward and self.needs_ddp and not is_in_ddp:
             raise ValueError("it exchanges gradients in backward, which needs the model in torch's DistributedDataParallel")
         if config.buffers == "recalibrate":
-            raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: take average")
+            raise ValueError("buffers=recalibrate needs training data, which disttrain.Run has: use average")
         strategy.context.total_steps = self.request.steps
         strategy.context.may_be_late = True  # the loop can train on while a round is late
         strategy.context.knows_the_loop = self.request.is_a_known_loop

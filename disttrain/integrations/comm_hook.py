@@ -52,7 +52,7 @@ def refuse_what_needs_an_optimizer(config: StrategyConfig) -> None:
     if isinstance(config, InGroupsConfig):
         raise UserError(f"delay=1 works in the optimizer's step, so it needs {WITH_AN_OPTIMIZER}. Or remove it")
     raise UserError(f"{config.name} works in the optimizer's step, as all rounds do, so it needs {WITH_AN_OPTIMIZER}. "
-                    "Or take one that averages gradients in every step: quantized, econtrol, ef21 or ddp_cast")  # fmt: skip
+                    "Or use one that averages gradients in every step: quantized, econtrol, ef21 or ddp_cast")  # fmt: skip
 
 
 class CommHookState:

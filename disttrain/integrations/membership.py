@@ -129,5 +129,5 @@ class FixedMembership(Membership):
         if ratio < 1:
             yield (
                 f"skipped steps    the workers have trained on {100 * ratio:.0f} % of their batches: for as many samples as with "
-                f'pace="equal", take {1 / ratio:.2f} times the steps or epochs'
+                f'pace="equal", use {1 / ratio:.2f} times the steps or epochs'
             )

@@ -44,16 +44,16 @@ def refuse_one_mesh(config: StrategyConfig, num_processes: int, fix: str) -> Non
     if num_processes > 1 and not isinstance(config, DDPConfig) and not keeps_a_full_shard(config):
         name = f"{config.name} with delay=1" if isinstance(config, InGroupsConfig) else config.name
         raise UserError(f"the model is sharded over all {num_processes} processes, and {name} needs a model on each host: {fix}. "
-                        'To keep the mesh, take the strategy "quantized", or "ddp" for plain FSDP')  # fmt: skip
+                        'To keep the mesh, use the strategy "quantized", or "ddp" for plain FSDP')  # fmt: skip
 
 
 def refuse_several_models(config: StrategyConfig, is_hybrid: bool = True) -> None:
     """Raises a UserError unless a Trainer can treat its replicas as one model: on a hybrid mesh, and equal after every step."""
     if not is_hybrid:
-        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: take a hybrid mesh, or {TRAINERS_JOIN}")
+        raise UserError(f"a Trainer's checkpoints and logs know only one sharded model: use a hybrid mesh, or {TRAINERS_JOIN}")
     if not config.build().replicated:
         raise UserError(f"a Trainer's checkpoints and logs know only one sharded model, and under {config.name} each host has "
-                        f"its own: take quantized, or {TRAINERS_JOIN}")  # fmt: skip
+                        f"its own: use quantized, or {TRAINERS_JOIN}")  # fmt: skip
 
 
 def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, in_a_trainer: bool) -> Account:
@@ -70,7 +70,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     is_one_worker = len(set(meshes)) == 1
     if is_one_worker:
         if in_a_trainer:
-            fix = f"take a hybrid mesh, or {TRAINERS_JOIN}"
+            fix = f"use a hybrid mesh, or {TRAINERS_JOIN}"
         else:
             fix = f"{A_MESH_FOR_EACH}; or start each site by itself, with join=LINE"
         refuse_one_mesh(config, everybody.size, fix)
@@ -78,7 +78,7 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     elif in_a_trainer:
         refuse_several_models(config, is_hybrid=mesh_of(module).size() == everybody.size)
     if config.buffers == "recalibrate":
-        raise UserError("buffers=recalibrate needs whole models, and this one is sharded: take average")
+        raise UserError("buffers=recalibrate needs whole models, and this one is sharded: use average")
     # groups.leaders is None in a process that is no leader, and groups.peers is None if the shard groups differ in size.
     groups = divide(everybody, meshes, WAIT_FOR_THE_LEADER)
     shard_group = ShardGroup(groups.shard_group)

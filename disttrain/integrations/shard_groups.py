@@ -103,7 +103,7 @@ def part_of(
     known_packages = ("torch.optim.", "disttrain.")
     foreign = [member for member in members_of(optimizer) if not type(member).__module__.startswith(known_packages)]
     if part.shard_group.is_leader and foreign:
-        logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, take another: "
+        logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, use another: "
                        "in a sharded worker they do not follow the rounds")  # fmt: skip
     return part
 

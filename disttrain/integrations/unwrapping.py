@@ -67,7 +67,7 @@ def _as_one(chains: list[list[Optimizer]], request: Request) -> list[Optimizer]:
     """Returns the wrappers of several optimizers, followed by one ``SeveralOptimizers`` that stands for the innermost ones."""
     if request.scaler is not None and request.scaler.is_enabled():
         raise UserError("a GradScaler may skip the step of one optimizer and make another's, which no strategy can follow: "
-                        "compute in bfloat16, or take one optimizer. disttrain's Muon has an AdamW inside")  # fmt: skip
+                        "compute in bfloat16, or use one optimizer. disttrain's Muon has an AdamW inside")  # fmt: skip
     wrappers = [wrapper for chain in chains for wrapper in chain[:-1]]
     return [*wrappers, SeveralOptimizers([chain[-1] for chain in chains])]
 

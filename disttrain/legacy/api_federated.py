@@ -21,12 +21,12 @@ from disttrain.legacy.variants import variant
 
 INSTEAD = {
     "FedAvg FedAMD RERCE ContinualRERCE SCALLION SCAFCOM ServerOptimizer": (
-        "take the classes in disttrain.federated.algorithms' modules, which have the keys of a config as arguments"
+        "use the classes in disttrain.federated.algorithms' modules, which have the keys of a config as arguments"
     ),
     "Algorithm": "derive from AlgorithmConfig, and define client() and aggregate() there",
     "Availability Plan Order Ordered": "these are settings of FederatedConfig now",
     "RoundReport": "Federation.step() returns Counts, and the loss is Federation.loss",
-    "Part": "take Part from disttrain.federated.work, which has no num_bytes",
+    "Part": "use Part from disttrain.federated.work, which has no num_bytes",
     "LeastSquares": "copy the class from disttrain/legacy/api_federated.py",
     "descend sum_of_directions": "call the method of the same name of work",
 }

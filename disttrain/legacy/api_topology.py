@@ -90,7 +90,7 @@ def from_edges(n: int, edges: Iterable[Iterable[int]]) -> Topology:
 
 def from_networkx(graph: Any) -> Topology:
     if graph.is_directed():
-        raise ValueError("a topology's graph must be undirected: take graph.to_undirected()")
+        raise ValueError("a topology's graph must be undirected: use graph.to_undirected()")
     return from_edges(graph.number_of_nodes(), graph.edges())
 
 
@@ -107,7 +107,7 @@ def damped(mixing: Mixing, rate: float) -> Mixing:
 
 def restrict(mixing: Mixing, alive: Tensor) -> Mixing:
     if not mixing.is_symmetric:
-        raise ValueError("a one-way round cannot go on without some workers: take base_graph or random_matching")
+        raise ValueError("a one-way round cannot go on without some workers: use base_graph or random_matching")
     return mixing.only(alive[:, None] & alive[mixing.senders])
 
 

@@ -130,7 +130,7 @@ def _renamed(old: str, new: str, function: Any, self: Any, arguments: tuple[Any,
 def _epoch_order(function: Any, self: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Again:
     if "shuffle" not in named and len(arguments) != 3:
         return None
-    deprecated("EpochOrder(shuffle=…)", "leave it out; without shuffling, take torch.arange(start, end) % num_sequences")
+    deprecated("EpochOrder(shuffle=…)", "leave it out; without shuffling, use torch.arange(start, end) % num_sequences")
     if not named.pop("shuffle", arguments[-1] if arguments else True):
         self.line = lambda start, end: torch.arange(start, end) % self.num_sequences
     return partial(function, self, *arguments[:2], **named)

@@ -21,7 +21,7 @@ EACH_ONCE = "step each of the optimizers that attach() was given once in every s
 PASS_BETWEEN_STEPS = (
     "a backward pass has come after the step of {first}, and before that of {second}, as in a GAN. Here, all gradients are "
     "exchanged in the first optimizer's step, so the later ones would stay each worker's own: make all passes before the first "
-    "step, set delay=0, or take a strategy with rounds, such as co2"
+    "step, set delay=0, or use a strategy with rounds, such as co2"
 )
 
 

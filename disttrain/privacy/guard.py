@@ -262,7 +262,7 @@ def _problems_of_the_run(request: Request) -> Iterator[str]:
     if request.scaler is not None:
         yield "a GradScaler skips steps by the gradients before their noise: compute in bfloat16 or float32"
     if request.strategy.name == "auto":
-        yield "auto sends the times of steps, which depend on their samples: take thin_link on all sites"
+        yield "auto sends the times of steps, which depend on their samples: use thin_link on all sites"
     if request.line is None or not JoinLine.parse(request.line).is_private:
         yield ("only a private run keeps the module's buffers, which get no noise, from being sent: join=LINE needs an "
                "invitation to such a run (`disttrain new-run --private`)")  # fmt: skip

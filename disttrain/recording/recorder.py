@@ -149,6 +149,6 @@ class Recorder:
         self._display.say(f"to continue      {command} {resuming_options(self._folder.path)}")
         if is_elastic:
             line = "and with a new line, from `disttrain new-run`; in a private run, after the owner's `disttrain continue-run`"
-            options = "repeat your options, such as --hub or --listen; if --hub was a run's line, take a new one from new-run"
+            options = "repeat your options, such as --hub or --listen; if --hub was a run's line, use a new one from new-run"
             more = line if is_script else options
             self._display.say(f"                 {more}")

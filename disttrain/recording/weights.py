@@ -77,7 +77,7 @@ def _pieces(
     """Yields the bytes of the file: the header, then each tensor. Advancing it gathers a sharded tensor."""
     dtypes = {name: floats if floats and each.is_floating_point() else each.dtype for name, each in tensors.items()}
     if unknown := [name for name, each in tensors.items() if each.dtype not in DTYPES]:
-        raise UserError(f"{unknown[0]} has {tensors[unknown[0]].dtype}, which a file of weights cannot hold: take another dtype")
+        raise UserError(f"{unknown[0]} has {tensors[unknown[0]].dtype}, which a file of weights cannot hold: use another dtype")
     names = sorted(tensors, key=lambda name: (list(DTYPES).index(dtypes[name]), name))
     header, end = dict[str, object](__metadata__=metadata), 0
     for name in names:

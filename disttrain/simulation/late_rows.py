@@ -61,7 +61,7 @@ class ReplayedWorkers:
         optimizing = config.optimizer.build, config.lr_multiplier, training.clip_norm, training.seed
         self.engine = Engine(self.replicas, self.strategy, self.world, *optimizing)
         if not isinstance(self.strategy, ToleratesLateRounds) or self.strategy.backlog is None:
-            raise ValueError("no round of this strategy is ever late: take auto, or thin_link with waits=false")
+            raise ValueError("no round of this strategy is ever late: use auto, or thin_link with waits=false")
         self._late_strategy, self._backlog = self.strategy, self.strategy.backlog
         self._order = make_order(config.partition, corpus.train, self._founders, training.seed)
         self._weigh, self._least = weigher(objective, corpus.train), batch_rules(config, module, self.strategy).least

@@ -71,7 +71,7 @@ class RecordedTiming:
         The last outcome is repeated for any further exchanges at the end of the run, whose number depends on the weights.
         """
         if not (rounds := self._rounds[tick, fragment]):
-            raise UserError(f"the run had no round of fragment {fragment} at tick {tick}: take its own config, and {ALL_FOLDERS}")
+            raise UserError(f"the run had no round of fragment {fragment} at tick {tick}: use its own config, and {ALL_FOLDERS}")
         return rounds.popleft() if len(rounds) > 1 else rounds[0]
 
 
@@ -108,7 +108,7 @@ class ReplayRun(InProcessRun):
     def __init__(self, loaded: LoadedConfig, recording: RecordedTiming, folder: RunFolder, stop_request: StopRequest) -> None:
         config, self._recording = loaded.config, recording
         if (steps := recording.summary.get("steps")) != config.training.steps:
-            raise UserError(f"the run has made {steps} steps, and training.steps is {config.training.steps}: take its own config")
+            raise UserError(f"the run has made {steps} steps, and training.steps is {config.training.steps}: use its own config")
         if config.strategy.buffers == "recalibrate":
             raise UserError("strategy.buffers=recalibrate cannot be repeated: set it to local, which changes no parameter")
         start_cpu(config.launch.threads, local_world_size=1)
@@ -169,7 +169,7 @@ class ReplayRun(InProcessRun):
         summary = super().run()
         if self.completed:
             other = (
-                "are not bitwise the run's: that takes its settings, its kind of processor and its launch.threads, and a run "
+                "are not bitwise the run's: that needs its settings, its kind of processor and its launch.threads, and a run "
                 "that is not private and has plain means"
             )
             are_equal = summary["weights_sha256"] == self._recording.summary.get("weights_sha256")

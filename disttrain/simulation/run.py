@@ -58,7 +58,7 @@ def check(loaded: LoadedConfig, workers: int, may_use_gpu: bool = True) -> None:
     else:
         problems += cpu_only(config.launch, "without a GPU, a simulation runs" if may_use_gpu else "--repeat runs")
     if config.training.precision == "fp16":
-        problems.append("training.precision=fp16: simulated workers have no GradScaler: take bf16 or fp32")
+        problems.append("training.precision=fp16: simulated workers have no GradScaler: use bf16 or fp32")
     if config.checkpoint.best:
         problems.append("checkpoint.best: a simulation keeps only its last weights: set it to null")
     if config.training.own_data:
@@ -167,7 +167,7 @@ class Simulation(InProcessRun):
         torch.set_rng_state(state)
         if memory.total_bytes > (available := available_bytes(self.device)):
             have = f"this {'GPU' if self.device.type == 'cuda' else 'machine'} has {readable_bytes(available)} left"
-            raise UserError(f"--workers {self._world.size} needs {memory}; {have}: take fewer workers")
+            raise UserError(f"--workers {self._world.size} needs {memory}; {have}: use fewer workers")
         return memory
 
     def _announce_setup(self, module: nn.Module) -> None:

@@ -293,7 +293,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         self._keeps_scales = not saved.get("tiles") and (KEEPS_SCALES in saved or self.config.name == "compressed")
         leaves_tiles = self._keeps_scales and self._packing is Packing.TILES
         if leaves_tiles:
-            self.context.notify("note: gradients keep the checkpoint's scales; a new run takes tiles, which are faster")
+            self.context.notify("note: gradients keep the checkpoint's scales; a new run uses tiles, which are faster")
         if not self.local and saved.get("joins") and not leaves_tiles:  # without states, any groups will do
             return
         self._saved_group_size = saved.get("group_size", 1)
@@ -348,7 +348,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             is_coarse = False
         advice = ""
         if is_coarse:
-            advice = "; with so few bytes, take SGD: Adam and Muon learn much worse, except with row_column"
+            advice = "; with so few bytes, use SGD: Adam and Muon learn much worse, except with row_column"
         sender = "worker" if self.group_size == 1 else "group"
         cost = f"{sent:,} bytes per step and {sender}{share_of_ddp(self, sent)}"
         return f"{self.groups_text}{self.mean.description}: {cost}{advice}"
@@ -380,7 +380,7 @@ class CompressedConfig(CompressedMeanConfig, InGroupsConfig, FollowingDefaults):
     def needs(self) -> Iterator[Need]:
         yield from needs_of_compression(self, relays_parts=True)
         if isinstance(self.compressor, PowerSGD):
-            yield Need(Capability.FIXED_MEMBERS, "the compressor power_sgd", "a step needs two exchanges", "take another")
+            yield Need(Capability.FIXED_MEMBERS, "the compressor power_sgd", "a step needs two exchanges", "use another")
         yield from super().needs()
 
 
@@ -392,7 +392,7 @@ class QuantizedConfig(CompressedConfig):
     bits: Literal[1, 2, 3, 4] = 4
     """Bits of a gradient's entry."""
     compressor: Compressor = RowColumn(bits=4)
-    """It is row_column with these bits. For another one, take the strategy compressed."""
+    """It is row_column with these bits. For another one, use the strategy compressed."""
     feedback: Feedback = NoFeedback()
     """What happens to the part of a gradient that compression leaves out. The default is none for four bits, and otherwise
     ef14_compact, which keeps half a byte for each parameter."""
@@ -407,9 +407,9 @@ class QuantizedConfig(CompressedConfig):
     def check_settings(self) -> None:
         super().check_settings()
         if self.compressor != RowColumn(bits=self.bits):
-            raise ValueError("quantized's compressor follows from bits: remove it and set bits, or take the strategy compressed")
+            raise ValueError("quantized's compressor follows from bits: remove it and set bits, or use the strategy compressed")
         if isinstance(self.feedback, NoFeedback) and self.bits <= 2:
-            raise ValueError(f"with bits={self.bits}, gradients lose too much without error feedback: take feedback ef14_compact")
+            raise ValueError(f"with bits={self.bits}, gradients lose too much without error feedback: use feedback ef14_compact")
 
 
 @strategies.register
@@ -418,7 +418,7 @@ class EF21Config(CompressedConfig):
 
     name: Literal["ef21"] = "ef21"  # type: ignore[assignment]
     compressor: Compressor = RowColumn(bits=3)
-    """How gradients are compressed. With fewer bits, EF21 falls behind DDP: take quantized."""
+    """How gradients are compressed. With fewer bits, EF21 falls behind DDP: use quantized."""
     feedback: Feedback = EF21()
     """The rule of error feedback."""
 

@@ -133,7 +133,7 @@ class InGroupsConfig(GradientConfig):
     def needs(self) -> Iterator[Need]:
         yield from needs_of_groups(self.group_size or 1)
         if self.delay:
-            yield Need(Capability.FIXED_MEMBERS, "delay=1", "all must apply each mean in the same step", "take thin_link")
+            yield Need(Capability.FIXED_MEMBERS, "delay=1", "all must apply each mean in the same step", "use thin_link")
 
     def build(self) -> Strategy:
         if self.delay:
@@ -155,7 +155,7 @@ class DDPConfig(GradientConfig):
 
     def needs(self) -> Iterator[Need]:
         """Needs no whole model: FSDP averages inside a worker, and the driver between workers."""
-        yield Need(Capability.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients", "take auto, thin_link or compressed")
+        yield Need(Capability.FIXED_MEMBERS, "name=ddp", "torch all-reduces its gradients", "use auto, thin_link or compressed")
 
 
 @strategies.register
@@ -171,5 +171,5 @@ class DDPCastConfig(InGroupsConfig):
     """As under quantized, for a model that is sharded over several hosts."""
 
     def needs(self) -> Iterator[Need]:
-        yield Need(Capability.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "take compressed")
+        yield Need(Capability.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "use compressed")
         yield from super().needs()

@@ -31,8 +31,8 @@ OTHER_WORDS = {
     "powersgd": "it is a compressor: write strategy.name=compressed strategy.compressor.name=power_sgd",
     "fsdp": "it is a way to shard each worker's model: write training.sharding=fsdp",
     "zero": "write training.sharding=fsdp, or for groups of workers strategy.inner=zero1",
-    "error_feedback": "take strategy.name=quantized strategy.bits=2, or for those papers' rules econtrol or ef21",
-    "single_merge": "take strategy.name=gossip",
+    "error_feedback": "use strategy.name=quantized strategy.bits=2, or for those papers' rules econtrol or ef21",
+    "single_merge": "use strategy.name=gossip",
 }
 
 

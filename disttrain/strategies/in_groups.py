@@ -59,9 +59,7 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
         else:
             fits = world.hosts.group_size % size == 0
         if size != self.group_size and self.config.group_size is None and fits:
-            self.context.notify(
-                f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}"
-            )
+            self.context.notify(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run uses {self.group_size}")
             self.arrange(size)
 
     @property

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from disttrain.compression.compressed_mean import CompressedMeanConfig
 from disttrain.compression.power_sgd import PowerSGD
 
-DEFAULT_CURE = "take auto, thin_link or diloco"
+DEFAULT_CURE = "use auto, thin_link or diloco"
 """The fix that an error message suggests, unless the need names a better one."""
 
 
@@ -55,12 +55,12 @@ def refuse_unmet(needs: Iterable[Need], offer: Offer) -> None:
 def needs_of_compression(config: CompressedMeanConfig, relays_parts: bool = False) -> Iterator[Need]:
     """Yields the needs of a compressor and its reducer. ``relays_parts``: the strategy can run ``two_phase`` when sharded."""
     if config.reducer == "two_phase":
-        need = Need(Capability.FIXED_MEMBERS, "reducer=two_phase", "each averages a part of every parameter", "take reducer=auto")
+        need = Need(Capability.FIXED_MEMBERS, "reducer=two_phase", "each averages a part of every parameter", "use reducer=auto")
         yield need
         if not relays_parts:
             yield need._replace(capability=Capability.WHOLE_MODEL)
     if isinstance(config.compressor, PowerSGD):
         setting = "the compressor power_sgd"
-        fix = "take another"
+        fix = "use another"
         yield Need(Capability.OTHERS_UPDATES, setting, "it compares the positions of their zeros", fix)
         yield Need(Capability.WHOLE_MODEL, setting, "its factors are not laid out by parameters", fix)

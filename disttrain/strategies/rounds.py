@@ -96,7 +96,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
         if not self.averages_gradients:
             self.context.notify(f"note: the checkpoint has groups of {size} workers; from now on, each trains by itself")
             return
-        self.context.notify(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run takes {self.group_size}")
+        self.context.notify(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run uses {self.group_size}")
         self.group_size = size
         self.begin(self.x, self.layout, self.world, self.seed)
 

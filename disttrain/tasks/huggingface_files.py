@@ -92,7 +92,7 @@ def _files(source: str, revision: str | None, patterns: Sequence[str]) -> Files:
     if _lacks_weights(commit.names, patterns):
         raise UserError(f"{source} on Hugging Face has no weights as safetensors, and pickled ones are not loaded: convert them")
     if not needed:
-        raise UserError(f"{source} on Hugging Face has no config.json and no tokenizer: take a model for transformers")
+        raise UserError(f"{source} on Hugging Face has no config.json and no tokenizer: use a model for transformers")
     folder = _repository(client, source) / "snapshots" / commit.sha
     for name in needed:
         if not (folder / name).is_file():

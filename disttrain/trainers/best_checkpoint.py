@@ -51,7 +51,7 @@ def conclude(
                        "after the last step. It keeps the last weights: copy that checkpoint from another site")  # fmt: skip
         return None
     if best is not None and site.world is not None and site.world.is_private:
-        logger.warning(f"a private run shares no validation, so this site takes its own best checkpoint, of step {best.step}")
+        logger.warning(f"a private run shares no validation, so this site uses its own best checkpoint, of step {best.step}")
     elif best is not None and site.world is not None:
         count = sum(bool(each.scores) for each in everybody)
         logger.info(f"the best checkpoint is that of step {best.step}, by the validation of {count} site{'s' * (count > 1)}")

@@ -87,15 +87,15 @@ def trains(engine: Any) -> bool:
 def refuse_other_strategies(config: StrategyConfig) -> None:
     if not keeps_a_full_shard(config) and not isinstance(config, DDPConfig):
         what = "strategy.delay=1" if getattr(config, "delay", 0) else config.name
-        raise UserError(f"{what} needs the optimizer's step, and DeepSpeed keeps that: take quantized, ef21, econtrol, "
+        raise UserError(f"{what} needs the optimizer's step, and DeepSpeed keeps that: use quantized, ef21, econtrol, "
                         "compressed or ddp_cast, without a delay")  # fmt: skip
 
 
 def refuse_what_needs_a_driver(joins: bool, has_an_optimizer: bool) -> None:
     if joins:
-        raise UserError("a program with DeepSpeed cannot join an elastic run: remove join, or take FSDP2 in place of DeepSpeed")
+        raise UserError("a program with DeepSpeed cannot join an elastic run: remove join, or use FSDP2 in place of DeepSpeed")
     if has_an_optimizer:
-        raise UserError("DeepSpeed keeps its own optimizer, so disttrain cannot give it another: remove that optimizer, or take "
+        raise UserError("DeepSpeed keeps its own optimizer, so disttrain cannot give it another: remove that optimizer, or use "
                         "FSDP2 in place of DeepSpeed")  # fmt: skip
 
 
@@ -107,10 +107,10 @@ def refuse_what_is_not_served(engine: Any, keeps_a_copy: bool) -> None:
             _look_up(seam, engine)
     except AttributeError as error:
         raise UserError(f"{library()} lacks what disttrain needs of it ({error}): install a version from {OLDEST} to {NEWEST}, "
-                        "or take the strategy ddp") from None  # fmt: skip
+                        "or use the strategy ddp") from None  # fmt: skip
     if refusal is not None:
         what, way_out = refusal
-        raise UserError(f"DeepSpeed's {what} is not served: {way_out}, or take the strategy ddp. See {PAGE}")
+        raise UserError(f"DeepSpeed's {what} is not served: {way_out}, or use the strategy ddp. See {PAGE}")
 
 
 def _refusals(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
@@ -129,7 +129,7 @@ def _refusals_of_the_layout(engine: Any) -> Iterator[tuple[str, str]]:
         if kind.__module__.startswith("deepspeed.") and kind.__name__ != "DeepSpeedEngine":
             yield kind.__name__, "train without a pipeline and without hybrid_engine"
     if engine.has_moe_layers:
-        yield "expert parallelism", "take the model's own experts in place of DeepSpeed's"
+        yield "expert parallelism", "use the model's own experts in place of DeepSpeed's"
     if engine.dp_world_size != dist.get_world_size() or engine.sequence_parallel_size != 1 or engine.mp_world_size != 1:
         yield "tensor or sequence parallelism", "let ZeRO alone divide the work"
 
@@ -161,7 +161,7 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
     }
     yield from ((name, "remove that setting") for name in is_set if is_set[name])
     if "Muon" in type(engine.basic_optimizer).__name__:
-        yield "Muon", "take an optimizer that treats each entry by itself, such as AdamW"
+        yield "Muon", "use an optimizer that treats each entry by itself, such as AdamW"
 
 
 def _seams_of(engine: Any) -> tuple[str, ...]:

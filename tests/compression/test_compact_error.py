@@ -98,5 +98,5 @@ def test_it_keeps_half_a_byte_for_each_parameter_and_a_server_for_its_part(reduc
 
 
 def test_rounds_refuse_it():
-    with pytest.raises(ValueError, match=r"only for the gradients of quantized and compressed: take ef14"):
+    with pytest.raises(ValueError, match=r"only for the gradients of quantized and compressed: use ef14"):
         ThinLinkConfig(feedback=CompactEF14())

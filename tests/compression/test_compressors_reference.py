@@ -145,7 +145,7 @@ def test_a_key_is_all_that_rand_k_says_about_places():
         (lambda: ScaledSign(block=0), "block\n.*greater than or equal to 1"),
         (lambda: TopK(ratio=0.0), "ratio\n.*greater than 0"),
         (lambda: RandK(ratio=1.5), "ratio\n.*less than or equal to 1"),
-        (lambda: BlockTopK(ratio=0.001), "ratio=0.001 of block=100 is less than half an entry: take block ≥ 1000"),
+        (lambda: BlockTopK(ratio=0.001), "ratio=0.001 of block=100 is less than half an entry: use block ≥ 1000"),
         (lambda: RandK(ratio=0.1, unbiased=True, values="int8"), "exact or unbiased: fp32 or qsgd, not int8"),
         (lambda: RandK(ratio=0.1, unbiased=True, values="bf16"), "exact or unbiased"),
     ],

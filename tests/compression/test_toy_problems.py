@@ -345,7 +345,7 @@ def test_an_eta_of_five_deltas_diverges_on_least_squares_and_is_refused():
         method = reference.EControl(C, gradient(problem.start.numpy()), 0.5)
         way = reference.descend(method, gradient, problem.start.numpy(), share / problem.L, 400)
         assert not np.linalg.norm(way[-1]) < 1e6
-    with pytest.raises(ValueError, match=r"eta=0.5 feeds back more .* TopK has δ = 0.1, so take eta ≤ 2δ = 0.2"):
+    with pytest.raises(ValueError, match=r"eta=0.5 feeds back more .* TopK has δ = 0.1, so use eta ≤ 2δ = 0.2"):
         compressed(TENTH, EControl(eta=0.5))
 
 

@@ -435,18 +435,18 @@ def test_an_argument_called_name_chooses_no_component(load):
     [
         (
             "{compressor: {name: block_top_k}, feedback: {name: econtrol, eta: 0.5}}",
-            "feeds back more than the compressor can send, and diverges: BlockTopK has δ = 0.01, so take eta ≤ 2δ = 0.02",
+            "feeds back more than the compressor can send, and diverges: BlockTopK has δ = 0.01, so use eta ≤ 2δ = 0.02",
         ),
         ("compressor: {name: qsgd}", "feedback: error feedback needs a contraction, which QSGD is not"),
-        ("compressor: {name: rand_k, unbiased: true}", "take feedback none, or unbiased=false"),
+        ("compressor: {name: rand_k, unbiased: true}", "use feedback none, or unbiased=false"),
         ("reducer: all_reduce", "reducer: reducer all_reduce sums payloads, and those of int8 cannot be summed"),
         (
             "{compressor: {name: power_sgd}, reducer: gather}",
-            "not for PowerSGD, whose factors are averaged by all-reduce: take auto",
+            "not for PowerSGD, whose factors are averaged by all-reduce: use auto",
         ),
         (
             "compressor: {name: block_top_k, ratio: 0.001}",
-            "ratio=0.001 of block=100 is less than half an entry: take block ≥ 1000",
+            "ratio=0.001 of block=100 is less than half an entry: use block ≥ 1000",
         ),
         ("compressor: {name: top_kk}", 'unknown compressor "top_kk"; did you mean "top_k"?'),
         ("feedback: {name: ef15}", 'unknown feedback "ef15"; did you mean'),

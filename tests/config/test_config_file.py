@@ -58,8 +58,8 @@ def test_a_byte_order_mark_and_windows_line_ends_do_not_matter(file):
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        (b"", "run.yaml: empty; write {} to take every default"),
-        (b"# nothing\n", "run.yaml: empty; write {} to take every default"),
+        (b"", "run.yaml: empty; write {} to use every default"),
+        (b"# nothing\n", "run.yaml: empty; write {} to use every default"),
         (b"- a\n", "run.yaml: must hold keys and values"),
         (b"text", "run.yaml: must hold keys and values"),
         (b"a: 1\nb: \xff\n", "run.yaml: not UTF-8 text, in line 2: save it as UTF-8"),

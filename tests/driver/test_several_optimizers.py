@@ -71,7 +71,7 @@ def mistakes():
     first, second = (torch.optim.SGD([group]) for group in groups_of(model))
     with pytest.raises(UserError, match="give each to only one"):
         disttrain.attach(model, [first, torch.optim.SGD(model.parameters())], "co2")
-    with pytest.raises(UserError, match="compute in bfloat16, or take one optimizer"):
+    with pytest.raises(UserError, match="compute in bfloat16, or use one optimizer"):
         disttrain.attach(model, [first, second], "co2", scaler=torch.amp.GradScaler("cpu"))
     with logged() as said:
         exchange = disttrain.attach(model, first, "co2")

@@ -275,7 +275,7 @@ def test_a_trainer_logs_the_same_with_ddp_and_with_sharding(launched, tmp_path):
 
 def on_one_host(folder):
     on_hosts_of(2)
-    with pytest.raises(UserError, match=r"under co2 each host has its own: take quantized"):
+    with pytest.raises(UserError, match=r"under co2 each host has its own: use quantized"):
         disttrain.attach(trainer(folder, fsdp=True), strategy="co2")
     disttrain.attach(each := trainer(folder, fsdp=True), strategy="econtrol", delay=1)
     with pytest.raises(UserError, match="econtrol with delay=1 needs a model on each host: start it on several hosts"):

@@ -149,7 +149,7 @@ def test_a_loop_that_cannot_skip_steps_is_told_the_cure_once(pair):
     for never_asks, ddp in outcome(pair, cannot_pass):
         assert len(never_asks["trained"]) == len(ddp["trained"]) == 40
         assert never_asks["said"].count("under `if exchange.trains():`") == 1
-        assert ddp["said"].count("needs every worker in every step: take thin_link") == 1
+        assert ddp["said"].count("needs every worker in every step: use thin_link") == 1
 
 
 @situation
@@ -170,7 +170,7 @@ def mistakes(folder):
 
 
 def test_counts_that_cannot_be_kept_are_refused_on_all_workers(pair):
-    expected = ["does not ask", "take thin_link", "there are 2 workers", "give every worker the same", "worker 1 has no batch"]
+    expected = ["does not ask", "use thin_link", "there are 2 workers", "give every worker the same", "worker 1 has no batch"]
     for messages in outcome(pair, mistakes):
         assert all(part in message for part, message in zip(expected, messages, strict=True)), messages
 

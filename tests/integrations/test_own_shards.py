@@ -287,7 +287,7 @@ def ending_at_once_after_fsdps_all_reduce(world):
     loop.train(range(2))
     with pytest.MonkeyPatch.context() as patch:  # as if the other host had gone on
         patch.setattr(loop.exchange.weights._roll, "catch_up", lambda steps, skip_step: skip_step())
-        with pytest.raises(UserError, match="give them equally many batches, or take the strategy ddp_cast"):
+        with pytest.raises(UserError, match="give them equally many batches, or use the strategy ddp_cast"):
             loop.exchange.catch_up()
     loop.exchange.finish()
 

@@ -192,7 +192,7 @@ def refusals(world, folder):
     mistakes = {
         "power_sgd needs whole models": lambda: attach(model_in(world), "diloco", compressor={"name": "power_sgd"}),
         "build it after fully_shard": lambda: attach(model_in(world), "auto", of=model_in(None)),
-        "takes no GradScaler": lambda: attach(model_in(world), "auto", scaler=torch.amp.GradScaler("cpu")),
+        "cannot use a GradScaler": lambda: attach(model_in(world), "auto", scaler=torch.amp.GradScaler("cpu")),
         "1.weight is trained and not sharded": lambda: attach(partly, "auto"),
         "not sharded over all 2 processes": lambda: attach(model_in(world, mesh=mesh_of(2, 1)), "auto"),
         "less than a round": lambda: attach(model_in(world), "thin_link", period=100),

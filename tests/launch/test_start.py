@@ -96,7 +96,7 @@ def test_gloo_and_nccl_take_the_route_or_what_the_user_has_given_either(monkeypa
 
 def test_gloo_keeps_the_route_and_says_so_if_nccls_interface_leads_nowhere(monkeypatch, capsys, cards):
     assert connected(monkeypatch, {"NCCL": "ib"}, cut_off=["ib0"]) == ("eth0", "ib")
-    assert "selects ib0, but gloo takes the route to the first host, because a cannot reach b" in capsys.readouterr().err
+    assert "selects ib0, but gloo uses the route to the first host, because a cannot reach b" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("given", "expected"), [({}, "1"), ({"NCCL_LAUNCH_ORDER_IMPLICIT": "0"}, "0")])

@@ -25,7 +25,7 @@ def refusals(config):
 def test_a_refusal_names_the_strategy_and_a_cure_that_works(name):
     for world, message in refusals(strategies[name]()).items():
         assert message.startswith(f"name={name} needs ")
-        for instead in re.split(", | or ", message.rpartition(": take ")[2]):
+        for instead in re.split(", | or ", message.rpartition(": use ")[2]):
             assert world not in refusals(strategies[instead]())
 
 

@@ -132,7 +132,7 @@ def test_a_run_of_an_earlier_release_keeps_its_kind_after_every_resume(kind, ear
             resumed.load_state_dict(state)
         assert f"optimizer_kind {earlier}" in resumed.strategy.description
         assert ("refined" in resumed.strategy.local) == (earlier == "adam")
-        assert said == [f"note: strategy.optimizer_kind stays {earlier}, as the run has begun with it; a new run takes muon"]
+        assert said == [f"note: strategy.optimizer_kind stays {earlier}, as the run has begun with it; a new run uses muon"]
         state = resumed.state_dict()
     resumed.load_state_dict(attached().state_dict())
     assert "optimizer_kind muon" in resumed.strategy.description

@@ -30,8 +30,8 @@ def test_the_bits_choose_the_compressor_and_the_leanest_feedback():
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"compressor": {"name": "int8"}}, "set bits, or take the strategy compressed"),
-        ({"bits": 2, "feedback": {"name": "none"}}, "take feedback ef14_compact"),
+        ({"compressor": {"name": "int8"}}, "set bits, or use the strategy compressed"),
+        ({"bits": 2, "feedback": {"name": "none"}}, "use feedback ef14_compact"),
         ({"bits": 8}, "1, 2, 3 or 4"),
     ],
 )

@@ -204,7 +204,7 @@ def test_a_mistake_is_named_by_all_processes(launched, config, tmp_path):
 @pytest.mark.parametrize(
     ("setting", "fix"),
     [
-        ("strategy={name: compressed, compressor: {name: power_sgd}}", "take another"),
+        ("strategy={name: compressed, compressor: {name: power_sgd}}", "use another"),
         ("strategy={name: diloco, group_size: 2}", "remove strategy.group_size"),
         ("strategy={name: diloco, warmup_steps: 2, period: 3}", "set warmup_steps=0"),
         ("strategy.buffers=recalibrate", "strategy.buffers=average"),

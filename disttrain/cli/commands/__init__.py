@@ -39,7 +39,7 @@ GROUPS: dict[str, list[Callable[..., Any]]] = {
     "Prepare data and configs": [data, config],
     "Use a result": [report, evaluate, export, merge],
     "Train across the Internet": [new_run, join, invite, revoke, coordinate, status, stop, continue_run],
-    "Keep a hub": [hub, list_runs, remove_run],
+    "Run a hub's server": [hub, list_runs, remove_run],
 }
 
 app = App("disttrain", help=HELP, version=__version__)

@@ -44,7 +44,7 @@ def evaluate(
         run: The folder of a run, or weights in it, such as best.safetensors. Or a Trainer's folder, or a language model's folder
             or name on Hugging Face.
         file: A file, folder or data set, which is read as the run's data were. Default: what the run has validated on.
-        samples: Take at most so many, evenly spread. Default: all of FILE.
+        samples: Use at most so many, evenly spread. Default: all of FILE.
         json: Print one JSON object.
     """
     preload("disttrain.tools.evaluating")

@@ -109,7 +109,7 @@ def attach(
 
 
 def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool = False) -> int:
-    """Time some dozen steps of a command, end it, and say whether the network is its problem, and what fewer bits would gain.
+    """Time a few dozen steps of a command, stop it, and report whether the network slows it, and what compression would gain.
 
     The command is the one with which you train, on every host. Its model must be in DDP, FSDP2 or DeepSpeed, also through
     Accelerate, Fabric or a Trainer. Its steps are true training steps. Afterwards the files that it has written are removed,

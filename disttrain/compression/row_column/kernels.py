@@ -31,7 +31,7 @@ STATES = ("error", "estimate")
 @cache
 def library() -> ctypes.CDLL | None:
     """Returns the compiled `kernels.c`, or None if this host cannot compile it."""
-    loaded = compiled_library(Path(__file__).with_suffix(".c"), "-O2", "gradients take longer to code on this host")
+    loaded = compiled_library(Path(__file__).with_suffix(".c"), "-O2", "gradients take longer to compress on this host")
     if loaded is not None:
         loaded.encode.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_void_p, c_void_p]
         loaded.add_decoded.argtypes = [c_void_p, c_int64, c_int64, c_void_p, c_int64, c_void_p, c_int64, c_int64, c_void_p]
@@ -115,7 +115,7 @@ def _starts(rows: ScatteredRows) -> Any:
 
 def _call(name: str, *arguments: Any) -> None:
     if not getattr(library(), name)(*arguments):
-        raise MemoryError("there is no memory to code a band of gradients")
+        raise MemoryError("there is no memory to compress gradients")
 
 
 def _addresses(first: Tensor, *others: Tensor | None) -> Any:

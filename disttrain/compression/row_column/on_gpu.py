@@ -42,14 +42,15 @@ def prepare(device: torch.device, geometries: Iterable[Geometry], dtype: torch.d
     if reason:
         _in_plain_torch.add(device)
         if os.environ.get("LOCAL_RANK", "0") == "0":
-            logger.info(f"note: gradients are coded in plain torch, which is slower than the fused kernels: {reason}")
+            logger.info(f"note: gradients are compressed in plain torch, which is slower than the fused kernels: {reason}")
         return
     try:
         _check(device, tiles, dtype, frozenset(state_kinds))
     except Exception as error:  # Triton's compiler, its C compiler and the driver have no common class of errors
         _in_plain_torch.add(device)
         logger.warning(
-            f"gradients are coded in plain torch on {device}, because Triton's kernels failed their check ({summary_of(error)}). "
+            f"gradients are compressed in plain torch on {device}, because Triton's kernels failed their check "
+            f"({summary_of(error)}). "
             f"That is only slower. Install gcc and the Triton that your torch requires, or set {SWITCH}=0 to skip the check"
         )
 
@@ -58,7 +59,7 @@ def why_unavailable() -> str | None:
     """Returns why this host does not try the kernels, or None if it does."""
     value = os.environ.get(SWITCH) or "1"
     if value not in ("0", "1"):
-        raise UserError(f"{SWITCH} is {value!r}: set it to 0 to code gradients in plain torch, or to 1 for Triton's kernels")
+        raise UserError(f"{SWITCH} is {value!r}: set it to 0 to compress gradients in plain torch, or to 1 for Triton's kernels")
     if value == "0":
         return f"{SWITCH}=0 switches them off"
     return None if find_spec("triton") else "they need Triton, which comes with torch's builds for GPUs on Linux"

@@ -91,9 +91,9 @@ def check_pace(pace: Sequence[Change], strategy: Strategy) -> None:
 def why_no_skipping(strategy: Strategy) -> str:
     """Returns why no worker can skip steps under a strategy, and the fix; empty if workers can skip."""
     if strategy.replicated:
-        return "this strategy needs every worker in every step: take thin_link"
+        return "this strategy needs every worker in every step: use thin_link"
     if not strategy.one_result:
-        return "this strategy counts every worker's model equally: take thin_link"
+        return "this strategy counts every worker's model equally: use thin_link"
     if rounds_of(strategy).group_size > 1:
         return "the workers of a group need each other in every step: set group_size=1"
     return ""

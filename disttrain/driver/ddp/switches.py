@@ -171,7 +171,7 @@ def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, 
     if ddp is not None and ddp._delay_all_reduce_params:
         raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
     if strategy.gradients is not None and has_sparse_gradients(module):
-        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or take ddp")
+        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or use ddp")
 
 
 def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:

@@ -16,7 +16,7 @@ FSDP2 = f"FSDP2 in torch {torch.__version__}"
 TORCHS_OWN = "torch.distributed.fsdp."
 OWN_COLLECTIVE = (
     "the program gives FSDP its own {collective} ({kind}), and the strategy would replace it: remove that call of "
-    "set_custom_{setter}, or take the strategy ddp"
+    "set_custom_{setter}, or use the strategy ddp"
 )
 
 

@@ -20,7 +20,7 @@ Collective = Callable[[Tensor, Tensor], object]
 """A library's own collective, with the program's settings. It takes a flat output and a flat input, and FSDP groups."""
 DIFFERS = (
     "disttrain's {collective} does not give what that of {library} gives: {what}. No weight has been changed. Remove what the "
-    "program changes in that collective, or take the strategy ddp, and please report this with your version of {library}"
+    "program changes in that collective, or use the strategy ddp, and please report this with your version of {library}"
 )
 UNCOMPRESSED = CompressedMeanConfig(compressor=Cast(dtype="fp64"), feedback=NoFeedback())
 

@@ -25,7 +25,7 @@ class LearningRates:
 
     def __init__(self, optimizer: Optimizer, multiplier: Callable[[int], float] | None) -> None:
         if multiplier is not None and not all("lr" in group for group in optimizer.param_groups):
-            raise ValueError(f"{type(optimizer).__name__} has no lr that a schedule could set: take schedule.name=constant")
+            raise ValueError(f"{type(optimizer).__name__} has no lr that a schedule could set: use schedule.name=constant")
         self._optimizer = optimizer
         self._multiplier = multiplier
         self._peaks = [group.get("lr", 0.0) for group in optimizer.param_groups]

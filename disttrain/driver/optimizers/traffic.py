@@ -75,7 +75,7 @@ class OptimizerTraffic:
         if workers_train_apart and not self._has_warned_of_waiting and logs_for_host(strategy.world):
             self._has_warned_of_waiting = True
             logger.warning(f"{type(self._foreign[0]).__name__} exchanges tensors in its step, so the workers wait for each other "
-                           "there, although this strategy lets them train apart. Its bytes are counted. Take its version for a "
+                           "there, although this strategy lets them train apart. Its bytes are counted. Use its version for a "
                            "single process")  # fmt: skip
 
 
@@ -84,23 +84,23 @@ def _check_sharded_matrix_optimizer(optimizer: Optimizer, strategy: Strategy) ->
         return
     if optimizer.sharding.host.size > rounds_of(strategy).group_size:
         raise UserError(f"after shard(), {type(optimizer).__name__} needs the same gradients on all workers, and under this "
-                        'strategy they train apart: leave out shard(), or take the strategy "ddp" or "quantized"')  # fmt: skip
+                        'strategy they train apart: leave out shard(), or use the strategy "ddp" or "quantized"')  # fmt: skip
 
 
 def _check_distributed_optimizer(optimizer: Any, strategy: Strategy) -> None:
     kinds = {kind.__name__ for kind in type(optimizer).__mro__}  # by name: the classes take half a second to import
     if "PostLocalSGDOptimizer" in kinds:
-        raise UserError("PostLocalSGDOptimizer averages the weights itself: step the optimizer inside it, and take the strategy "
+        raise UserError("PostLocalSGDOptimizer averages the weights itself: step the optimizer inside it, and use the strategy "
                         '"local_sgd", with period and warmup_steps')  # fmt: skip
     if "ZeroRedundancyOptimizer" not in kinds or strategy.replicated:
         return
     if dist.get_world_size(optimizer.process_group) > rounds_of(strategy).group_size:
         raise UserError("ZeroRedundancyOptimizer needs the same gradients on all workers, and sends the whole model in every "
-                        'step: give each worker a plain optimizer, or take the strategy "ddp" or "compressed"')  # fmt: skip
+                        'step: give each worker a plain optimizer, or use the strategy "ddp" or "compressed"')  # fmt: skip
 
 
 def _check_bucket_views(optimizer: Optimizer, weights: ModelWeights) -> None:
     """Refuses an optimizer that moves the weights into buckets of its own, as it does again whenever a layer is unfrozen."""
     if getattr(optimizer, "parameters_as_bucket_view", False) and isinstance(weights, WeightsInVector):
         raise UserError("with parameters_as_bucket_view=True, ZeroRedundancyOptimizer keeps the weights in its own memory, and "
-                        'so does this strategy: remove that option, or take "quantized" without a delay')  # fmt: skip
+                        'so does this strategy: remove that option, or use "quantized" without a delay')  # fmt: skip

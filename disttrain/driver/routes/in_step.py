@@ -129,7 +129,7 @@ class StepRoute(GradientRoute):
         if missing:
             fix = "freeze it, or set the strategy's find_unused_parameters"
             if torch._C._current_graph_task_id() >= 0:  # the step was called during backward
-                fix = "step after backward, not in its hooks, or take a strategy with rounds, such as co2"
+                fix = "step after backward, not in its hooks, or use a strategy with rounds, such as co2"
             raise UserError(f"{missing[0]} has no gradient in this step: {fix}")
 
     def _reduce_(self, vector: Tensor) -> None:

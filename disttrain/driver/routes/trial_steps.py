@@ -41,7 +41,7 @@ WRITTEN_FROM_THE_START = (
 )
 WRITTEN_LATE = (
     "the loop has written {name} between a step's first forward pass and optimizer.step(). With the delay, the weights then have "
-    "each worker's own trial step, so the workers could not agree on the result: write weights after optimizer.step(), or take "
+    "each worker's own trial step, so the workers could not agree on the result: write weights after optimizer.step(), or use "
     "a strategy without the delay, such as quantized. A validation counts as such a pass, unless it runs under torch.no_grad()"
 )
 

@@ -34,7 +34,7 @@ from disttrain.driver.sharded.counting import parameter_groups
 Hook = Callable[[Tensor], None]
 SEES_ONE_HOST = (
     "{hook} would see only its own host's gradients, because the strategy averages them between the hosts after it has run: "
-    "move that work after backward, or take the strategy ddp"
+    "move that work after backward, or use the strategy ddp"
 )
 
 

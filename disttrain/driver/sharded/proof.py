@@ -29,11 +29,11 @@ from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
 FSDP = "torch.distributed.fsdp._fully_shard"
 DIFFERS = (
     "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {module_name}: {what}. No weight "
-    "has been changed. Remove what the program changes in FSDP's reduction, or take the strategy ddp, and please report "
+    "has been changed. Remove what the program changes in FSDP's reduction, or use the strategy ddp, and please report "
     "this with your version of torch, {version}"
 )
 UNKNOWN = (
-    "FSDP reduces gradients in a way that disttrain does not know, so it cannot prove that its exchange gives the same: take the "
+    "FSDP reduces gradients in a way that disttrain does not know, so it cannot prove that its exchange gives the same: use the "
     "strategy ddp, or another version of torch than {version}"
 )
 

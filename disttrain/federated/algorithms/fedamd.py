@@ -72,7 +72,7 @@ class _AnchorsAndMiners(AlgorithmConfig):
     """The samples of an anchor's gradient. auto: three times as many as all local steps of a round have. all: the client's whole
     data."""
     cache_rate: float = Field(0.25, gt=0, le=1)
-    """The weight of an anchor's new gradient in its cache. The paper's variant always takes 1."""
+    """The weight of an anchor's new gradient in its cache. The paper's variant always uses 1."""
     step_norm: Annotated[float, Field(gt=0)] | None = 1.0
     """The norm to which a local step's direction is clipped, unless federated.clip_norm gives one. null: none."""
     server_lr: float = Field(1.0, gt=0)

@@ -117,6 +117,6 @@ class ContinualRERCE(RERCE):
     def aggregate(self, server: Vectors, replies: Replies, plan: Plan) -> Vectors:
         if not math.isclose(replies["change"].weight, plan.num_clients) and plan.round == 0:
             raise UserError("rerce_continual averages every client's last model, and a reply to its first round was not sound: "
-                            "mend that client and give the same command again, or take rerce")  # fmt: skip
+                            "mend that client and give the same command again, or use rerce")  # fmt: skip
         mean = server["mean_memory"] + replies["change"].vector / plan.num_clients  # .vector is the replies' sum
         return {"x": mean.clone(), "mean_memory": mean}  # two tensors, for a checkpoint holds no aliases

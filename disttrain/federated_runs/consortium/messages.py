@@ -104,7 +104,7 @@ class ModelSpec(WireMessage):
             own = "the other sites' pretrained weights. The owner can name a site's own buffers under federated.personal"
         fix = "the owner's model and tokenizer" if offer.task else own
         where = f" ({difference})" if difference else ""
-        return f"this site's model is not the run's: its {what}{where}. Take {fix}"
+        return f"this site's model is not the run's: its {what}{where}. Use {fix}"
 
 
 class SiteSize(WireMessage):

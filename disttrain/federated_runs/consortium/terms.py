@@ -76,7 +76,7 @@ def check(loaded: LoadedConfig) -> None:
     problems = [f"{part}: is not for a federated run between real sites: {why}" for part, why in ignored.items()]
     for key, (allowed, why) in CHOICES.items():
         if settings[key] not in allowed:
-            problems.append(f"{key}={settings[key]}: is only simulated, because {why}: take {' or '.join(allowed)}")
+            problems.append(f"{key}={settings[key]}: is only simulated, because {why}: use {' or '.join(allowed)}")
     if problems:
         raise ConfigError(problems)
 

@@ -25,9 +25,7 @@ def config_of_process(path: str, overrides: Sequence[str], workers: int | None, 
         raise UserError(f"--workers {workers} and {CLIENTS}={clients} both count the members: leave out one of them")
     members = workers or (clients if is_typed else info.world_size)
     if members < info.world_size:
-        raise UserError(
-            f"{members} members are too few for {info.world_size} processes: take --workers {info.world_size} or more"
-        )
+        raise UserError(f"{members} members are too few for {info.world_size} processes: use --workers {info.world_size} or more")
     own = [f"{CLIENTS}={members}"]
     if info.rank and (directory := given.config.run.directory) is not None:
         own.append(directory_override(Path(f"{Path(directory)}-{info.rank}")))

@@ -82,7 +82,7 @@ def check(loaded: LoadedConfig, processes: bool = False, has_own_code: bool = Fa
     config, section = loaded.config, loaded.config.federated
     if section is None:
         raise ConfigError([f"{loaded.path}: no section federated, which `disttrain federated` is about: write `federated: {{}}` "
-                           "to take every default"])  # fmt: skip
+                           "to use every default"])  # fmt: skip
     if not has_own_code:
         config.pinned().check_data()
     ignored = {key: f"in a federated run: {instead}" for key, instead in UNUSED.items()}
@@ -103,7 +103,7 @@ def check(loaded: LoadedConfig, processes: bool = False, has_own_code: bool = Fa
         problems.append("federated: personal and buffers=local need clients with validation data of their own: give data.paths "
                         "one entry for each, and remove partition")  # fmt: skip
     if not has_own_code and config.partition.name == "none" and len(site_paths(config)) != section.clients:
-        problems.append("partition.name=none: clients must own their samples: take iid, shards, dirichlet or another partition, "
+        problems.append("partition.name=none: clients must own their samples: use iid, shards, dirichlet or another partition, "
                         f"or give data.paths one entry for each of federated.clients={section.clients}")  # fmt: skip
     elif has_own_data and _needs_many_modules(section):
         problems.append(f"federated: {MANY_MODULES} need a partition of common data")

@@ -52,7 +52,7 @@ class MeanConfig(Config):
 
     def check_settings(self) -> None:
         if self.trim != DEFAULT_TRIM and self.rule != "trimmed":
-            raise ValueError(f"trim has no effect on a {self.rule} mean: remove it, or take the trimmed mean")
+            raise ValueError(f"trim has no effect on a {self.rule} mean: remove it, or use the trimmed mean")
 
     def __str__(self) -> str:
         trim = f" ({100 * self.trim:g} % at each end)" if self.rule == "trimmed" else ""
@@ -163,9 +163,9 @@ class StoredMeanConfig:
     def read(self) -> MeanConfig:
         if (config := self._stored()) != self._config:
             self._config = config
-            logger.info(f"this run takes {config}")
+            logger.info(f"this run uses {config}")
             if not config.is_plain and not self._connection.store.is_private:
-                logger.warning("this run is not private, so sites take the plain mean in rounds that they close themselves: "
+                logger.warning("this run is not private, so sites use the plain mean in rounds that they close themselves: "
                                "while no coordinator acts, and for gossip, their own compressor or tiny updates")  # fmt: skip
         return config
 
@@ -191,4 +191,4 @@ class StoredMeanConfig:
         try:
             return MeanConfig.model_validate_json(self._connection.get(f"{PREFIX}{count - 1}") or b"")
         except ValidationError:
-            raise UserError("the run takes a mean that this host does not know: install the newest disttrain") from None
+            raise UserError("the run uses a mean that this host does not know: install the newest disttrain") from None

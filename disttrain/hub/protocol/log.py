@@ -41,7 +41,7 @@ STEPS_TO_PAUSE = 3
 It must also have held up a round for a heartbeat interval.
 """
 NEEDS_ALL_UPDATES = (
-    "sites of a private run see only means, and this strategy or compressor needs the others' updates: take auto, thin_link, "
+    "sites of a private run see only means, and this strategy or compressor needs the others' updates: use auto, thin_link, "
     "diloco or local_sgd, with one of disttrain's compressors other than power_sgd"
 )
 

@@ -130,13 +130,13 @@ COLUMNS = (
     Column("Validated at step", lambda run: None if run.validation_step == run.number("steps", "step") else run.validation_step),
     Column("Accuracy", lambda run: run.number("validation_accuracy"), _percent, max, "Highest accuracy", True),
     Column("Sent per worker", lambda run: run.number("wire_bytes"), readable_bytes, min, "Fewest bytes"),
-    Column("Between hosts", lambda run: run.number("host_bytes"), readable_bytes, min),
-    Column("Of torch DDP’s", lambda run: _ratio(run, _slow_bytes(run), "ddp_wire_bytes"), _percent, min),
+    Column("Sent between hosts", lambda run: run.number("host_bytes"), readable_bytes, min),
+    Column("Share of DDP’s bytes", lambda run: _ratio(run, _slow_bytes(run), "ddp_wire_bytes"), _percent, min),
     Column("Sent by clients", lambda run: run.number("bytes_up"), readable_bytes, min, "Fewest bytes"),
     Column("Time", lambda run: run.number("seconds"), _time, min, "Fastest"),
     Column("Tokens/s", lambda run: _ratio(run, "tokens", "seconds"), best=max),
     Column("Waiting", lambda run: _ratio(run, "exposed_seconds", "seconds"), _percent, min),
-    Column("For slower workers", lambda run: _ratio(run, "waiting_for_slower_seconds", "seconds"), _percent, min),
+    Column("Waiting for slower workers", lambda run: _ratio(run, "waiting_for_slower_seconds", "seconds"), _percent, min),
     Column("Memory", lambda run: run.number("peak_memory_bytes"), readable_bytes, min),
 )  # fmt: skip
 

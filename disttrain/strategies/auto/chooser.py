@@ -292,7 +292,7 @@ class Chooser:
     def _obstacle_to_the_delay(self) -> str:
         """Returns why gradients cannot be applied a step late; empty if they can. All workers get the same text."""
         if not self._context.knows_the_loop:
-            return "it does not know this loop. If yours decides nothing by its gradients, take quantized with bits=2 and delay=1"
+            return "it does not know this loop. If yours decides nothing by its gradients, use quantized with bits=2 and delay=1"
         return "" if self._have_all_room_for_the_delay() else "a GPU lacks the memory for that"
 
     def _have_all_room_for_the_delay(self) -> bool:

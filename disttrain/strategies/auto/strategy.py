@@ -458,8 +458,8 @@ def _with_prefix(states: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 @strategies.register
 class AutoConfig(StrategyConfig):
-    """The run measures its first steps and the link. It then averages gradients in every step if the link suits them: exactly,
-    or in 16, 4 or 2 bits, whichever learns fastest with the time for compressing. Otherwise it takes ``thin_link`` with rounds as
+    """The run measures its first steps and the link. It then averages gradients in every step if the link suits them: exactly, or
+    in 16, 4 or 2 bits, whichever learns fastest with the time for compressing. Otherwise it uses ``thin_link`` with rounds as
     short as the link allows."""
 
     name: Literal["auto"] = "auto"

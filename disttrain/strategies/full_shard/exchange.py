@@ -69,7 +69,7 @@ class FullShard:
 
     def __init__(self, world: World, config: InGroupsConfig, seed: int = 0) -> None:
         if isinstance(getattr(config, "compressor", None), PowerSGD):
-            raise UserError("the compressor power_sgd needs a whole model, and this one is sharded: take another")
+            raise UserError("the compressor power_sgd needs a whole model, and this one is sharded: use another")
         self.world = world
         self.config = config
         self.hosts = HostGroups(world, processes_per_host(world, config))

@@ -132,4 +132,4 @@ class A2CiD2Config(GossipConfig):
     def check_world(self, world_size: int) -> None:
         super().check_world(world_size)
         if not self.topology.build(world_size).symmetric:
-            raise ValueError(f"a2cid2 needs links in both directions, and {self.topology.name} is one-way: take a ring")
+            raise ValueError(f"a2cid2 needs links in both directions, and {self.topology.name} is one-way: use a ring")

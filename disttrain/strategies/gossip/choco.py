@@ -138,10 +138,10 @@ class ChocoConfig(GossipConfig):
     def check_settings(self) -> None:
         super().check_settings()
         if isinstance(self.compressor, PowerSGD):
-            raise ValueError("power_sgd is an all-reduce, and gossip has none: take int8, block_top_k or sign")
+            raise ValueError("power_sgd is an all-reduce, and gossip has none: use int8, block_top_k or sign")
         self.compressor.bound(2**20)  # raises if there is none; decoding needs it
         if isinstance(self.communication, SometimesConfig) or getattr(self.communication, "outside", 0) > 0:
             raise ValueError(
                 "choco needs all of a worker's peers to receive its message, or none: "
-                "take always, budget, or window with outside=0"
+                "use always, budget, or window with outside=0"
             )

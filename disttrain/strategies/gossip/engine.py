@@ -371,21 +371,21 @@ class GossipConfig(StrategyConfig):
     def check_world(self, world_size: int) -> None:
         topology = self.topology.build(world_size)
         if self.communication.trigger() is not None and not topology.symmetric:
-            raise ValueError(f"name=triggered lets both ends of a pair decide, and {topology.name} is one-way: take base_graph")
+            raise ValueError(f"name=triggered lets both ends of a pair decide, and {topology.name} is one-way: use base_graph")
         if self.fixed_peers and topology.period != 1:
-            raise ValueError(f"{self.name} needs the same peers in every round: take ring, torus, star, complete or edges")
+            raise ValueError(f"{self.name} needs the same peers in every round: use ring, torus, star, complete or edges")
         if not self.push_sum:
             check_keeps_mean(topology)
 
     def needs(self) -> Iterator[Need]:
         name = f"name={self.name}"
         if self.why_not_elastic:
-            yield Need(Capability.FIXED_MEMBERS, name, self.why_not_elastic, "take dpsgd")
+            yield Need(Capability.FIXED_MEMBERS, name, self.why_not_elastic, "use dpsgd")
         if self.communication.trigger() is not None:
-            yield Need(Capability.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "take always")
+            yield Need(Capability.FIXED_MEMBERS, "communication.name=triggered", "pairs decide among themselves", "use always")
         yield Need(Capability.OTHERS_UPDATES, name, "a worker mixes its model with its peers'")
         if not self.supports_sharding:
-            yield Need(Capability.WHOLE_MODEL, name, fix="take dpsgd")
+            yield Need(Capability.WHOLE_MODEL, name, fix="use dpsgd")
 
     def check_elastic(self) -> None:
         super().check_elastic()

@@ -44,7 +44,7 @@ def check_delay(topology: Topology, delay: int, mixing_rate: float, everybody: b
     if not delay or topology.size == 1:
         return
     if not topology.symmetric:
-        raise ValueError(f"delay={delay} needs links in both directions, and {topology.name} is one-way: take base_graph or ring")
+        raise ValueError(f"delay={delay} needs links in both directions, and {topology.name} is one-way: use base_graph or ring")
     steepest = max(largest_eigenvalue(topology.round(t)) for t in range(topology.period or 1))
     if everybody:  # a round among all workers has the eigenvalue 1
         steepest = max(steepest, 1.0)
@@ -52,4 +52,4 @@ def check_delay(topology: Topology, delay: int, mixing_rate: float, everybody: b
     if mixing_rate * steepest < bound * (1 - 1e-9):
         return
     stable = math.ceil(1000 * bound / steepest - 1 - 1e-6) / 1000  # the largest rate with three decimals below the bound
-    raise ValueError(f"with delay={delay} workers overshoot their peers: take mixing_rate={stable} or less, or a shorter delay")
+    raise ValueError(f"with delay={delay} workers overshoot their peers: use mixing_rate={stable} or less, or a shorter delay")

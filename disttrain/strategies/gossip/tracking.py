@@ -58,7 +58,7 @@ class GradientTracking(Gossip):
     @property
     def warning(self) -> str:
         measured = "a small CNN with AdamW was 0.25 nats behind ddp after 200 steps"  # by simulations/benchmarks/first_steps.py
-        return f"gradient_tracking steps by noisy estimates: {measured}; if workers have the same kind of data, take dpsgd"
+        return f"gradient_tracking steps by noisy estimates: {measured}; if workers have the same kind of data, use dpsgd"
 
 
 @strategies.register

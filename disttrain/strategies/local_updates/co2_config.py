@@ -124,7 +124,7 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
             return ""
         return (
             "outer steps with deltas that are a round late converge only if ακ/Λ < 1 − β, and κ is near 1 where rounds are long: "
-            f"here α/Λ = {alpha:g}/{penalty:.3g} = {alpha / penalty:.3g} and 1 − β = {1 - beta:.3g}; take a smaller "
+            f"here α/Λ = {alpha:g}/{penalty:.3g} = {alpha / penalty:.3g} and 1 − β = {1 - beta:.3g}; use a smaller "
             "outer_momentum or outer_lr" + (", or penalty=gap" if self.penalty == "none" else "")
         )
 
@@ -135,5 +135,5 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
         if steps <= waited:
             raise ValueError(
                 f"steps={steps} is all warm-up: strategy.warmup_rounds={rounds} of strategy.period={self.period} end at step "
-                f"{waited}; take fewer, or strategy.name=slowmo, which always waits"
+                f"{waited}; use fewer, or strategy.name=slowmo, which always waits"
             )

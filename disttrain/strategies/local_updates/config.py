@@ -96,5 +96,5 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         if steps < self.warmup_steps + self.period:
             warmup = f" after strategy.warmup_steps={self.warmup_steps}" if self.warmup_steps else ""
             raise ValueError(
-                f"steps={steps} is less than a round: shorten strategy.period={self.period}{warmup}, or take strategy.name=local"
+                f"steps={steps} is less than a round: shorten strategy.period={self.period}{warmup}, or use strategy.name=local"
             )

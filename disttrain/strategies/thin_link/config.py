@@ -27,7 +27,7 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
     fragments: int = Field(1, ge=1)
     """The number of parts of the model, of about equal size, that are exchanged in turn. Several parts keep the link busy all the
-    time, and each arrives soon. Take 8 if an exchange needs more than a few steps."""
+    time, and each arrives soon. Use 8 if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
     feedback: Feedback = defaults.FEEDBACK
     """The error feedback, which sends later what compression leaves out of a delta. By default, that error decays by a factor of
@@ -50,7 +50,7 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     outer_lr: Annotated[float, Field(gt=0)] | None = None
     """The outer learning rate, by which the mean delta is multiplied. null has three cases. If you set outer_momentum or
     isotropic, it is 1. Otherwise, a run with fragments chooses all three settings for its optimizer and its number of rounds. A
-    run without fragments takes 1, unless it has Muon with a momentum_pull above 0: then the rate grows from 1.27 for two workers
+    run without fragments uses 1, unless it has Muon with a momentum_pull above 0: then the rate grows from 1.27 for two workers
     to 2 for eight."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """Nesterov momentum for the mean deltas. It needs 4 bytes per parameter."""

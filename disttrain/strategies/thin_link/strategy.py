@@ -180,7 +180,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         self._fit_to_the_optimizer()
         if self.step_kind is not before:
             self.context.notify(f"note: strategy.optimizer_kind stays {self.step_kind.value}, as the run has begun with it; "
-                              f"a new run takes {before.value}")  # fmt: skip
+                              f"a new run uses {before.value}")  # fmt: skip
 
     def expect_adams_steps(self) -> None:
         self._refined.expect_adams_steps(self.in_16_bits or self.context.weights_have_16_bits or self.x.element_size() == 2)

@@ -201,7 +201,7 @@ class Periodic(Topology):
 
 def check_keeps_mean(topology: Topology) -> None:
     if not topology.doubly_stochastic:
-        raise ValueError(f"{topology.name} loses the workers' mean: take base_graph, or strategy.name=stochastic_gradient_push")
+        raise ValueError(f"{topology.name} loses the workers' mean: use base_graph, or strategy.name=stochastic_gradient_push")
 
 
 class TopologyConfig(ComponentConfig):

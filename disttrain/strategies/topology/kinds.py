@@ -81,7 +81,7 @@ class TorusConfig(TopologyConfig):
     def build(self, size: int, seed: int = 0) -> Topology:
         rows = max(side for side in range(1, math.isqrt(size) + 1) if size % side == 0)
         if rows == 1 and size > 1:
-            raise ValueError(f"a torus needs two sides of at least 2, and {size} workers have none: take a ring, or base_graph")
+            raise ValueError(f"a torus needs two sides of at least 2, and {size} workers have none: use a ring, or base_graph")
         grid = np.arange(size).reshape(rows, -1)
         edges = [np.stack([grid, np.roll(grid, -1, axis)], -1).reshape(-1, 2) for axis in (0, 1)]
         return metropolis(self.name, size, np.concatenate(edges))
@@ -97,7 +97,7 @@ class HypercubeConfig(TopologyConfig):
         workers = np.arange(size)
         bits = (size - 1).bit_length()
         if size != 2**bits:
-            raise ValueError(f"hypercube needs a power of two of workers, got {size}: take base_graph, which fits every number")
+            raise ValueError(f"hypercube needs a power of two of workers, got {size}: use base_graph, which fits every number")
         peers = workers ^ (1 << np.arange(bits))[:, None]
         return metropolis(self.name, size, np.stack([np.tile(workers, bits), peers.ravel()], 1))
 
@@ -151,7 +151,7 @@ class EdgesConfig(TopologyConfig):
         edges = np.array(self.edges, np.int64).reshape(-1, 2)
         others = unreachable(size, edges)
         if others:
-            raise ValueError(f"these edges leave worker {others[0]} without any path to worker 0: join them, or take base_graph")
+            raise ValueError(f"these edges leave worker {others[0]} without any path to worker 0: join them, or use base_graph")
         return metropolis(self.name, size, edges)
 
 

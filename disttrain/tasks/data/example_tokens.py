@@ -145,7 +145,7 @@ class ExampleEncoder:
     def _need_template(self, example: Example) -> None:
         """Raises ValueError if the example is a conversation, and there is no chat template."""
         if isinstance(example.prompt, list) and not self.has_template:
-            raise ValueError(f"{example.place} is a conversation, and the tokenizer {self.name} has no chat template: take the "
+            raise ValueError(f"{example.place} is a conversation, and the tokenizer {self.name} has no chat template: use the "
                              f'model\'s instruct version, or set data.chat_template={PLAIN} ("User: … Assistant: …") or to a '
                              ".jinja file")  # fmt: skip
 

@@ -409,7 +409,7 @@ def _check_config_file(file: Path) -> None:
         with blamed_on("path"):
             plm_sizes(settings, NORM_EPSILON)
     if settings.get("quantization_config"):
-        raise UserError("model.path has quantized weights, which cannot be trained here: take the model that they were made of, "
+        raise UserError("model.path has quantized weights, which cannot be trained here: use the model that they were made of, "
                         f"and set {four_bits.SETTING} to quantize it")  # fmt: skip
 
 

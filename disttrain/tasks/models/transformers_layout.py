@@ -136,7 +136,7 @@ def deepseek_v2(weights: Weights, rope_base: float, norm_epsilon: float, heads: 
 
 def plm_sizes(settings: Mapping[str, Any], norm_epsilon: float) -> dict[str, Any]:
     """Reads the ``config.json`` of a published or an exported PLM. Raises a UserError if it describes another function."""
-    other = "take model.name=huggingface for models that are no PLM"
+    other = "use model.name=huggingface for models that are no PLM"
     if settings.get("model_type") == PLM:
         other = "for such a variant, load its own code with model.name=import"
     if missing := [key for key in PLM_SIZES.values() if key not in settings]:
@@ -160,11 +160,11 @@ def plm_weights(published: Weights) -> dict[str, Tensor]:
         original = name.replace("gate_proj", "up_proj").replace("lm_head", DEEPSEEK_V2["embedding"])
         if original != name:
             if original not in published or not torch.equal(tensor, published[original]):
-                raise UserError(f"{name} is not a copy of {original}, as it is in a PLM: take model.name=huggingface")
+                raise UserError(f"{name} is not a copy of {original}, as it is in a PLM: use model.name=huggingface")
         elif not name.endswith(".inv_freq"):
             match = re.fullmatch(r"(?:model\.layers(\.\d+\.))?(.+)\.weight", name)
             if match is None or match[2] not in names:
-                raise UserError(f"{name} is no weight of a PLM: take model.name=huggingface")
+                raise UserError(f"{name} is no weight of a PLM: use model.name=huggingface")
             found[("blocks" + match[1] if match[1] else "") + names[match[2]] + ".weight"] = tensor
     return found
 

@@ -75,7 +75,7 @@ class Preference(LogitsObjective):
 
     def _begin_sharded(self, module: nn.Module) -> "Preference":
         if isinstance(self.loss, INPO):
-            raise UserError("objective.loss.name=inpo needs whole models, and this one is sharded: take another loss")
+            raise UserError("objective.loss.name=inpo needs whole models, and this one is sharded: use another loss")
         reference = ShardedReference(module)
         result, savings = self.against(reference, _sha256_of(module)), LogitSavings.of(module, LOGITS_AT_ONCE)
         result._savings = savings if reference.can_copy_output_layer else LogitSavings(savings.skips_unscored)

@@ -6,7 +6,7 @@ model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {ran
 data: {name: preferences, paths: [pairs.jsonl.gz], sequence_length: 512}
 objective: {name: preference, loss: {name: dpo, beta: 0.1}}
 optimizer: {name: adamw, lr: 5e-5}
-strategy: {name: quantized}  # gradients in 4 bits; across the Internet, take auto
+strategy: {name: quantized}  # gradients in 4 bits; across the Internet, use auto
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.2}
 # Sized for the example: a few minutes on two CPU cores. The batch is that of all workers together.
 training: {steps: 24, batch_size: 4, validate_every: 0}

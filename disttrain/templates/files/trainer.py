@@ -37,6 +37,6 @@ trainer = SFTTrainer(
     train_dataset=load_dataset("json", data_files="conversations.jsonl.gz", split="train"),
     peft_config=LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"),
 )
-disttrain.attach(trainer, strategy="quantized")  # gradients in 4 bits; across the Internet, take "auto"
+disttrain.attach(trainer, strategy="quantized")  # gradients in 4 bits; across the Internet, use "auto"
 trainer.train()
 trainer.save_model()

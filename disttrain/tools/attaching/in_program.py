@@ -27,7 +27,7 @@ ONLY_IN_TRAINERS = (
     "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
 )
 BESIDE_TENSOR_PARALLELISM = (
-    "the Trainer uses tensor parallelism, beside which disttrain only compresses what FSDP2 sends: take strategy.name=quantized, "
+    "the Trainer uses tensor parallelism, beside which disttrain only compresses what FSDP2 sends: use strategy.name=quantized, "
     "without delay, optimizer and --join"
 )
 

@@ -102,9 +102,9 @@ def _details(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[
             has_rounds = row.metrics["period"] > 1
             gradients = "gradients in every step" + ", applied a step later" * bool(row.metrics["delay"])
             choice = f"rounds of {row.metrics['period']:g} steps" if has_rounds else gradients
-            caveat = ". If a real run finds a faster link and takes gradients, lower its rate to that of ddp"
+            caveat = ". If a real run finds a faster link and uses gradients, lower its rate to that of ddp"
             needs_caveat = row is results.winner and has_rounds and (row.rate or 0.0) > (results[DDP].rate or math.inf)
-            yield "choice", f"on this link, {listed([row])} takes {choice}" + caveat * needs_caveat
+            yield "choice", f"on this link, {listed([row])} uses {choice}" + caveat * needs_caveat
     if at_edge := [row for row in rows if row.rate_factor in (MOST_FACTOR, 1 / MOST_FACTOR)]:
         yield "rate", f"the search has ended at its limit for {listed(at_edge)}: a rate beyond it may be better"
 

@@ -23,9 +23,9 @@ from disttrain.tools.comparing.rows import ALONE, DDP
 from disttrain.tools.comparing.study import Study
 
 SUMMARY, PAGE, WINNER, ROWS = "comparison.json", "comparison.html", "winner.yaml", "rows"
-COLUMNS = ("row", "rate", "loss", "share", "sent", "time", "to ddp's loss")
+COLUMNS = ("method", "lr", "loss", "quality", "sent", "time", "time to ddp's loss")
 LEGEND = (
-    "share: how much of ddp's gain over one worker alone a row keeps after equal steps. sent: by one worker, to other hosts. "
+    "quality: 1 is as good as ddp after equal steps, and 0 as good as one worker alone. sent: by one worker, to other hosts. "
     "time: predicted for these steps"
 )
 

@@ -66,8 +66,8 @@ from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import own_gpu, start_cpu
 from disttrain.worlds.world import CPU
 
-COLUMNS = ("strategy", "step", "waiting", "sent/step", "memory", "learns")
-LEARNS = "an estimate of how many times as fast as one machine a loss is reached"
+COLUMNS = ("strategy", "step time", "waiting", "sent/step", "memory", "speed-up")
+LEARNS = "an estimate of how many times sooner than one machine the run reaches a loss"
 ASSUMED_LINK = 100_000_000
 GPU = torch.device("cuda")
 T = TypeVar("T")
@@ -183,7 +183,7 @@ def _plan_a_full_shard(
     display.table(COLUMNS, [row(each, memory.total, in_full=True) for each, memory in zip(rows, needs, strict=True)])
     fitting = [each for each, memory in zip(rows, needs, strict=True) if capacity is None or memory.with_reserve <= capacity]
     best = full_shard.best_of(fitting or rows)
-    display.announce({"coding": _coding_line(situation), **library, "learns": LEARNS, "take": _settings(best)})
+    display.announce({"compress": _coding_line(situation), **library, "speed-up": LEARNS, "use": _settings(best)})
     named = named_strategy(loaded)
     taken = next((each for each in rows if named is not None and each.strategy == named), best)
     num_hosts = len(situation.workers)
@@ -251,8 +251,8 @@ def _show_memory(
 def _advise(display: Display, strategy: StrategyConfig, situation: ForecastInputs, among: Sequence[Forecast]) -> None:
     measure = "; `disttrain compare` measures it for your model" * (len(situation.workers) > 1)
     if len(situation.workers) > 1:
-        display.announce({"coding": _coding_line(situation), "fsdp": PLAIN_FSDP if situation.is_sharded else ""})
-    display.announce({"learns": LEARNS + measure} | advice(situation))
+        display.announce({"compress": _coding_line(situation), "fsdp": PLAIN_FSDP if situation.is_sharded else ""})
+    display.announce({"speed-up": LEARNS + measure} | advice(situation))
     display.announce({"or": better_row(situation, among), "rate": learning_rate(situation)})
     display.announce({"more": many_sites.one_more(situation), "hub": many_sites.coordinator(situation)})
     display.announce({"bucket": bucket_advice(strategy, situation)})
@@ -280,9 +280,9 @@ def _link_line(link: Link, origin: str) -> str:
 def _coding_line(situation: ForecastInputs) -> str:
     coded = forecast(CONFIGS[Gradients.TWO_BITS], situation)
     if coded.coding_seconds is None:
-        return "is not counted: leave out --step-time to time it on this CPU"
+        return "its time is not counted: leave out --step-time to measure it on this CPU"
     how = "modelled for H100s with NVLink" if situation.has_gpus else "timed on this CPU"
-    return f"is in each row's step, {how}: {rounded_time(coded.coding_seconds * SECOND)} for {coded.title}"
+    return f"its time is in each row's step, {how}: {rounded_time(coded.coding_seconds * SECOND)} for {coded.title}"
 
 
 def _forecast_to_run(loaded: LoadedConfig, situation: ForecastInputs, rows: list[Forecast]) -> Forecast:
@@ -298,7 +298,7 @@ def _forecast_to_run(loaded: LoadedConfig, situation: ForecastInputs, rows: list
 def advice(situation: ForecastInputs) -> dict[str, str]:
     """Returns the lines that recommend a strategy, or one machine alone if that strategy does not beat it."""
     if len(situation.workers) == 1:
-        return {"take": ALONE}
+        return {"use": ALONE}
     taken = forecast_to_take(situation)
     assert taken.worth is not None
     settings = _settings(taken)
@@ -307,9 +307,9 @@ def advice(situation: ForecastInputs) -> dict[str, str]:
     is_autos = isinstance(taken.strategy, ThinLinkConfig) and taken.strategy == situation.strategy_of_auto
     has_rounds = taken.worth.beats_one_machine and is_autos  # these depend on the link, which auto measures
     return {
-        "take": "strategy.name=auto" if has_rounds else settings if taken.worth.beats_one_machine else ALONE,
+        "use": "strategy.name=auto" if has_rounds else settings if taken.worth.beats_one_machine else ALONE,
         "because": taken.worth.verdict(len(situation.workers)) + f"; {SPEEDUP_ADVICE}" * is_the_links_fault,
-        "auto": f"would take {of_auto}",
+        "auto": f"would use {of_auto}",
         "by hand": settings * has_rounds,
     }
 

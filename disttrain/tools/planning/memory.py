@@ -267,7 +267,7 @@ def _optimizer_of(config: RunConfig, module: nn.Module) -> MemoryItem:
 def _remedies(config: RunConfig, module: nn.Module, rows: int, frozen: int) -> list[str]:
     remedies = ["raise training.gradient_accumulation"] * (rows > 1)
     if not isinstance(model := config.model, HuggingFaceConfig):
-        return [*remedies, "take a smaller model"]
+        return [*remedies, "use a smaller model"]
     if not any(map(recomputation.is_recomputed, module.modules())):
         remedies.append("set model.gradient_checkpointing=true")
     if model.lora is None:

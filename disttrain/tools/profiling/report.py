@@ -108,7 +108,7 @@ def _advice(findings: Findings) -> str:
         return "These times allow no advice. Other load on the machines is the usual cause. Look again when they are quiet:"
     if findings.cause == "optimizer":
         return (f"The optimizer's step takes {findings.optimizer_seconds / sum(findings.step.values()):.0%} of a step, and sends "
-                "by itself. If memory allows, take an optimizer that sends nothing. Then look again:")  # fmt: skip
+                "by itself. If memory allows, use an optimizer that sends nothing. Then look again:")  # fmt: skip
     share = f"{findings.step[findings.cause] / sum(findings.step.values()):.0%} of a step"
     if findings.cause == "network":
         return f"The network takes {share}. {_advice_for_the_network(findings)}"
@@ -130,15 +130,15 @@ def _advice_for_the_network(findings: Findings) -> str:
     if findings.setting.get("zero_stage") is not None:
         return _advice_for_deepspeed(findings)
     if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
-        return "No strategy was timed, because the model is sharded inside one host. If memory allows, take DDP, and look again:"
+        return "No strategy was timed, because the model is sharded inside one host. If memory allows, use DDP, and look again:"
     switch = "set_requires_all_reduce(False)" if findings.setting["is_sharded"] else "no_sync()"
-    return (f"Fewer bits gain too little here, because coding them takes time too. Accumulate gradients over more passes, with "
+    return (f"Fewer bits gain too little here, because compressing takes time too. Accumulate gradients over more passes, with "
             f"{switch} in all but the last, and look again:")  # fmt: skip
 
 
 def _advice_for_deepspeed(findings: Findings) -> str:
     if findings.exchanges.keys() & SETTINGS.keys():
-        return "Fewer bits gain too little here, because coding them takes time too. Take larger batches, and look again:"
+        return "Fewer bits gain too little here, because compressing takes time too. Use larger batches, and look again:"
     if findings.setting["hosts"] == 1:
-        return "No strategy was timed, because the run has one host. If memory allows, take a lower stage, and look again:"
+        return "No strategy was timed, because the run has one host. If memory allows, use a lower stage, and look again:"
     return "No strategy was timed, for the reason above. Change that, and look again:"

@@ -182,7 +182,7 @@ CHECKS = {
     "hub": Check(hub),
     "trainer": Check(trainer, packages=("transformers", "accelerate")),
     "config": Check(config),
-    "coding": Check(check_coding),
+    "compress": Check(check_coding),
     "strategies": Check(partial(every_strategy, "gloo"), workers=2),
     "nccl": Check(partial(every_strategy, "nccl"), workers=2, needs_nccl=True),
     "fsdp": Check(check_sharded, workers=2, shards=True),

@@ -39,7 +39,7 @@ def _why_kernels_do_not_run(device: torch.device) -> str | None:
         try:
             check_kernels(device, TILE._replace(bits=bits), dtype, STATES)
         except KernelMismatch as error:
-            raise Mismatch(f"with Triton's kernels for {bits} bits of {dtype}, {error}; such runs take plain torch") from error
+            raise Mismatch(f"with Triton's kernels for {bits} bits of {dtype}, {error}; such runs use plain torch") from error
         except Exception as error:  # as at a run's start, which then takes plain torch
             return f"Triton does not work here ({on_gpu.summary_of(error)})"
     return None

@@ -76,7 +76,7 @@ class PassSize:
         if not is_out_of_memory(error) or samples < 2:
             return False
         self.most = (samples + 1) // 2
-        logger.warning(f"worker {worker} has no memory for {samples} samples at once: it takes {self.most} at most from now on")
+        logger.warning(f"worker {worker} has no memory for {samples} samples at once: it uses {self.most} at most from now on")
         return True
 
     def cut(self, batch: Tensor) -> Sequence[Tensor]:

@@ -320,7 +320,7 @@ class OptimizerState:
         try:
             return plain({key: value for key, value in state_dict.items() if key != "param_groups"})
         except TypeError as error:
-            raise UserError(f"{self._kind} keeps {error}, which a checkpoint cannot hold: take another optimizer") from None
+            raise UserError(f"{self._kind} keeps {error}, which a checkpoint cannot hold: use another optimizer") from None
 
 
 def plain(value: Any, place: str = "") -> Any:

@@ -94,7 +94,7 @@ def shard_optimizer_state(config: RunConfig, strategy: Strategy, optimizer: Opti
         )
     if isinstance(optimizer, SeveralOptimizers):
         raise ValueError(f"strategy.inner=zero1 divides one optimizer, and {type(optimizer.members[0]).__name__} has an AdamW "
-                         "beside it: take optimizer.name=muon, or set strategy.inner=ddp")  # fmt: skip
+                         "beside it: use optimizer.name=muon, or set strategy.inner=ddp")  # fmt: skip
     from disttrain.driver.optimizers.zero import ZeroOptimizer  # takes half a second to import
 
     assert isinstance(lane, TorchWorld)

@@ -99,7 +99,7 @@ class GroupShards(ModelWeights):
 
     def widen_if_needed(self, step: int) -> bool:
         if len(self.optimizer.param_groups) != self._num_groups:
-            raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or take inner=zero1")
+            raise UserError("strategy.inner=fsdp has sharded the parameters already: add none later, or use inner=zero1")
         return False
 
     @contextmanager

@@ -84,7 +84,7 @@ class ShardedProcess(WorkerProcess):
         folder, token, resumes = self._shard_group.from_leader(in_the_leader)
         if self._shard_group.any(not Path(folder).is_dir()):
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
-                            "run.directory to one that they share, or take strategy.name=auto")  # fmt: skip
+                            "run.directory to one that they share, or use strategy.name=auto")  # fmt: skip
         world = ShardedWorld(self._shard_group, handshakes[0].world if handshakes else None, self._device, self._groups.peers)
         if handshakes:
             return replace(handshakes[0], world=world)
@@ -109,7 +109,7 @@ class ShardedProcess(WorkerProcess):
     ) -> None:
         """Shards the module block by block, unless the script has called ``fully_shard`` itself."""
         if scaler is not None and scaler.is_enabled():
-            raise UserError("training.sharding=fsdp takes no GradScaler: compute in bfloat16 or float32")
+            raise UserError("training.sharding=fsdp cannot use a GradScaler: compute in bfloat16 or float32")
         if optimizer is not None and not all(is_sharded(p) for group in optimizer.param_groups for p in group["params"]):
             raise UserError("training.sharding=fsdp replaces the module's parameters, and the optimizer holds the old ones: "
                             "choose one by optimizer.name, or call fully_shard before you build it")  # fmt: skip
@@ -150,7 +150,7 @@ class ShardedProcess(WorkerProcess):
         if self._shard_group.size > 1 and local_batch_norms(module):
             refuse_single_samples(module, "a process")  # a pass need not divide evenly
             logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "
-                           "least 2 samples there: raise training.batch_size, or take another norm")  # fmt: skip
+                           "least 2 samples there: raise training.batch_size, or use another norm")  # fmt: skip
         if world.size > 1 and not world.elastic:  # no process could send a whole model to the others
             digest = sha256_of({name: p.detach() for name, p in module.named_parameters()})
             fix = "Give every host the same model and training.initial_weights"

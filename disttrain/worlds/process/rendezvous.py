@@ -211,7 +211,7 @@ def _follow_nccl(rendezvous: Rendezvous, interface: str | None) -> None:
     if not fault:
         os.environ[GLOO] = interface
     elif os.environ.get("LOCAL_RANK", "0") == "0":
-        logger.warning(f"{NCCL} selects {interface}, but gloo takes the route to the first host, because {fault}")
+        logger.warning(f"{NCCL} selects {interface}, but gloo uses the route to the first host, because {fault}")
 
 
 def own_address(own: Route | None, routes: Sequence[Route], one_host: bool) -> str | None:

@@ -280,4 +280,4 @@ def test_the_report_has_each_workers_speed_and_share_and_bears_damage():
     damaged = SUMMARY | {"worker_speeds": {"0": 3, "1": {"work": "x"}}, "shares": [1], "pace": {"1": None}}
     page = render([RunRecord("good", records, json.loads(json.dumps(SUMMARY))), RunRecord("bad", records, damaged)])
     assert "<td>1</td><td>2.5 samples/s</td><td>1 sample in 25% of the steps</td>" in page
-    assert '<td data-title="For slower workers">30.0%</td>' in page
+    assert '<td data-title="Waiting for slower workers">30.0%</td>' in page

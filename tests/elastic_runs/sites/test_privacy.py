@@ -356,7 +356,7 @@ def test_under_autocast_clipping_and_noise_are_in_float32(line, options):
 def test_whatever_would_leak_is_refused_before_the_run_is_entered(study, line):
     for options, message in [
         ({"samples": ROWS}, "size of this site's data"),
-        ({"strategy": "auto"}, "take thin_link"),
+        ({"strategy": "auto"}, "use thin_link"),
         ({"scaler": torch.amp.GradScaler("cpu")}, "GradScaler"),
         ({"join": None}, "only a private run"),
         ({"privacy": None}, "privacy=disttrain.Privacy"),

@@ -45,7 +45,7 @@ def test_a_coordinator_without_options_keeps_the_runs_mean(run_state, caplog):
     assert (spare.read(), caplog.text) == (PLAIN, "")
     StoredMeanConfig(run_state, TRIMMED)
     assert spare.read() == StoredMeanConfig(run_state, None).read() == TRIMMED
-    assert "sites take the plain mean in rounds that they close themselves" in caplog.text
+    assert "sites use the plain mean in rounds that they close themselves" in caplog.text
     StoredMeanConfig(run_state, _chosen_mean(rule="plain"))
     assert spare.read() == PLAIN
 

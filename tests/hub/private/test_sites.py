@@ -223,5 +223,5 @@ def test_a_trainer_takes_its_own_best_checkpoint(study, coordinator, caplog):
     disttrain.attach(trainer, join=invite(study.line, "north").text(), **FEDAVG)
     trainer.train()
     coordinator.result(30)
-    assert "takes its own best checkpoint" in caplog.text
+    assert "uses its own best checkpoint" in caplog.text
     assert fetch_view(study.open(study.line)).sites[0].validation_samples == 5

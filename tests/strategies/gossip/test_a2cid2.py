@@ -111,7 +111,7 @@ def test_every_graph_agrees(graph, probability):
 
 def test_unsuitable_settings_are_refused():
     for topology in (ExponentialConfig(), RandomMatchingConfig()):
-        with pytest.raises(ValueError, match=r"take a? ?ring"):
+        with pytest.raises(ValueError, match=r"use a? ?ring"):
             A2CiD2Config(topology=topology).check_world(5)
     with pytest.raises(ValueError, match="everybody must be false"):
         A2CiD2Config(communication=WindowConfig(everybody=True))

@@ -249,7 +249,7 @@ def test_rounds_in_which_nobody_talks_are_made_up_for(communication):
 
 @pytest.mark.parametrize("topology", [BaseGraphConfig(), RandomMatchingConfig(), OnePeerExponentialConfig()])
 def test_peers_that_change_are_refused(topology):
-    with pytest.raises(ValueError, match="choco needs the same peers in every round: take ring"):
+    with pytest.raises(ValueError, match="choco needs the same peers in every round: use ring"):
         ChocoConfig(topology=topology).check_world(8)
 
 
@@ -261,7 +261,7 @@ def test_everybody_at_once_is_refused():
 @pytest.mark.parametrize("communication", [SometimesConfig(), WindowConfig(start=1, outside=0.2)])
 def test_peers_that_hear_now_and_then_are_refused(communication):
     with pytest.raises(
-        ValueError, match="all of a worker's peers to receive its message, or none: take always, budget, or window"
+        ValueError, match="all of a worker's peers to receive its message, or none: use always, budget, or window"
     ):
         ChocoConfig(communication=communication)
 
@@ -271,7 +271,7 @@ def test_peers_that_hear_now_and_then_are_refused(communication):
     [
         (lambda: ChocoConfig(consensus_lr=0.0), "greater than 0"),
         (lambda: ChocoConfig(consensus_lr=1.5), "less than or equal to 1"),
-        (lambda: having(PowerSGD()), "power_sgd is an all-reduce, and gossip has none: take int8"),
+        (lambda: having(PowerSGD()), "power_sgd is an all-reduce, and gossip has none: use int8"),
     ],
 )
 def test_arguments_out_of_bounds(make, message):

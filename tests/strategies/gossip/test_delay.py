@@ -180,7 +180,7 @@ def checked(workers, **strategy):
 def test_matchings_of_two_rounds_delay():
     with pytest.raises(UserError) as caught:
         checked(8, topology=RandomMatchingConfig(), delay=2)
-    assert "take mixing_rate=0.618 or less, or a shorter delay" in str(caught.value)
+    assert "use mixing_rate=0.618 or less, or a shorter delay" in str(caught.value)
     checked(8, topology=RandomMatchingConfig(), delay=2, mixing_rate=0.5)
     checked(8, topology=RandomMatchingConfig(), delay=2, mixing_rate=0.618)
 
@@ -189,7 +189,7 @@ def test_matchings_of_two_rounds_delay():
 def test_the_rate_that_is_named_is_taken_and_the_next_is_not(topology, n, delay):
     with pytest.raises(ValueError, match="overshoot") as caught:
         DPSGDConfig(topology=topology, delay=delay).check_world(n)
-    named = float(str(caught.value).split("take mixing_rate=")[1].split(" ")[0])
+    named = float(str(caught.value).split("use mixing_rate=")[1].split(" ")[0])
     DPSGDConfig(topology=topology, delay=delay, mixing_rate=named).check_world(n)
     more = named + 0.001001
     with pytest.raises(ValueError, match="overshoot"):
@@ -213,7 +213,7 @@ def test_a_window_of_everybody_counts():
         (lambda: DPSGDConfig(delay=-1), "greater than or equal to 0"),
         (lambda: DPSGDConfig(mixing_rate=0.0), "greater than 0"),
         (lambda: DPSGDConfig(delay=1, order="adapt_then_combine"), "waits for every exchange, so delay must be 0, got 1"),
-        (lambda: checked(4, topology=OnePeerExponentialConfig(), delay=1), "is one-way: take base_graph"),
+        (lambda: checked(4, topology=OnePeerExponentialConfig(), delay=1), "is one-way: use base_graph"),
     ],
 )
 def test_mistakes(make, message):

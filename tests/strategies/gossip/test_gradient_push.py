@@ -153,7 +153,7 @@ def test_a_worker_whose_parameters_are_not_finite_ends_it():
 
 
 def test_strategies_without_weights_refuse_what_does_not_keep_the_mean():
-    message = "random_push loses the workers' mean: take base_graph, or strategy.name=stochastic_gradient_push"
+    message = "random_push loses the workers' mean: use base_graph, or strategy.name=stochastic_gradient_push"
     with pytest.raises(ValueError, match=message):
         DPSGDConfig(topology=RandomPushConfig(k=1)).check_world(5)
     StochasticGradientPushConfig().check_world(5)

@@ -83,7 +83,7 @@ def refusals(world):
         Assembled(world, SGDConfig(), "zero1", lambda module: torch.optim.Adam(module.parameters()))
     with pytest.raises(UserError) as odd:
         Assembled(world, ImportedOptimizerConfig(target=f"{__name__}:Odd", lr=0.1, arguments={"secret": 2}), "zero1")
-    with pytest.raises(UserError, match=r"Muon has an AdamW beside it: take optimizer\.name=muon"):
+    with pytest.raises(UserError, match=r"Muon has an AdamW beside it: use optimizer\.name=muon"):
         Assembled(world, ImportedOptimizerConfig(target="torch.optim:Muon"), "zero1")
     return str(built.value), str(odd.value)
 

@@ -50,7 +50,7 @@ def test_some_keep_the_mean_and_some_are_refused_with_a_way_out(kind):
     if topology.doubly_stochastic:
         kinds.check_keeps_mean(topology)
     else:
-        with pytest.raises(ValueError, match=r"random_push loses the workers' mean: take base_graph, or .*gradient_push"):
+        with pytest.raises(ValueError, match=r"random_push loses the workers' mean: use base_graph, or .*gradient_push"):
             kinds.check_keeps_mean(topology)
 
 

@@ -41,7 +41,7 @@ def test_a_number_of_workers_is_taken_or_refused_with_the_reason_and_a_way_out(k
         if accepts(n):
             assert make(n).size == n
         else:
-            with pytest.raises(ValueError, match=rf"needs .*{n}.*take .*base_graph"):
+            with pytest.raises(ValueError, match=rf"needs .*{n}.*use .*base_graph"):
                 make(n)
 
 

@@ -39,8 +39,8 @@ def test_a_base_graph_is_exact_for_every_number_of_workers():
 @pytest.mark.parametrize(
     ("name", "size", "message"),
     [
-        ("hypercube", 6, "hypercube needs a power of two of workers, got 6: take base_graph"),
-        ("torus", 7, "7 workers have none: take a ring, or base_graph"),
+        ("hypercube", 6, "hypercube needs a power of two of workers, got 6: use base_graph"),
+        ("torus", 7, "7 workers have none: use a ring, or base_graph"),
     ],
 )
 def test_so_many_workers_are_refused_with_what_is_allowed(name, size, message):

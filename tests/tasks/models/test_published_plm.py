@@ -42,7 +42,7 @@ def test_a_partly_trained_plm_is_exported_whole_and_loads_again(published, tmp_p
 def test_what_contradicts_the_files_is_refused(published, base):
     with pytest.raises(UserError, match=r"model\.kv_rank is 6, and 8 in"):
         PlmConfig(path=published[0], kv_rank=6).check()
-    with pytest.raises(UserError, match=r"has no kv_lora_rank: take model\.name=huggingface"):
+    with pytest.raises(UserError, match=r"has no kv_lora_rank: use model\.name=huggingface"):
         PlmConfig(path=str(base)).check()
 
 

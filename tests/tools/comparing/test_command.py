@@ -36,13 +36,13 @@ def test_every_usual_row_has_the_loss_and_the_bytes_of_a_simulation_with_its_con
             assert re.search(rf"^{name} +{row['rate']:.3g} +{row['loss']:.4f} ", result.output, re.MULTILINE)
     assert (result.rows["alone"]["share"], result.rows["ddp"]["share"]) == (0, 1)
     assert result.rows["average_once"]["sent_bytes"] == pytest.approx(result.rows["ddp"]["sent_bytes"] / 24, rel=0.05)
-    assert "on this link, auto takes gradients in every step" in result.output
+    assert "on this link, auto uses gradients in every step" in result.output
 
 
 @pytest.mark.parametrize(("link", "choice"), [("20kbit", "rounds of 8 steps"), ("130kbit", "gradients in every step, applied a")])
 def test_a_note_tells_what_auto_takes(compared, link, choice):
     output = compared("--keep-rate", "--row", "auto", "--link", link, "--step-time", "50ms").output
-    assert f"on this link, auto takes {choice}" in " ".join(output.split())
+    assert f"on this link, auto uses {choice}" in " ".join(output.split())
 
 
 def test_with_a_given_step_time_coding_is_modelled_for_gpus_unless_the_workers_are_on_cpus(compared):
@@ -127,7 +127,7 @@ def test_sharded_hosts_choose_as_whole_ones_do(compared):
     fast = "--keep-rate", "--row", "auto", "--link", "100gbit", "--step-time", "1s"
     whole, sharded = compared(*fast), compared(*fast, "training.sharding=fsdp")
     assert sharded.rows["auto"]["sent_bytes"] == whole.rows["auto"]["sent_bytes"]
-    assert "auto takes gradients in every step" in sharded.output
+    assert "auto uses gradients in every step" in sharded.output
     assert load_config(sharded.figures["winner_config"]).config.is_sharded
 
 

@@ -53,7 +53,7 @@ def test_through_a_bucket_a_gossiping_site_downloads_one_model_in_16_bits_in_a_r
 
 def test_the_slower_the_link_the_less_is_sent_until_one_machine_is_better():
     situations = [situation(budget)._replace(has_gpus=True) for budget in (5_000, 500, 100, 29, 4, 0.13, 0.03, 0.002)]
-    taken = [advice(each)["take"].replace("strategy.", "").removeprefix("name=").split(" period")[0] for each in situations]
+    taken = [advice(each)["use"].replace("strategy.", "").removeprefix("name=").split(" period")[0] for each in situations]
     coded = ["quantized", "quantized bits=2", "quantized bits=2 delay=1"]
     assert taken == ["ddp", "ddp_cast", *coded, "auto", "auto", "one machine alone"]
     assert ["recipe stays as it is" in learning_rate(each) for each in situations] == [True] * 5 + [False] * 3
@@ -89,14 +89,14 @@ def test_a_stand_in_predicts_what_the_model_itself_would(config):
 def test_what_hardly_beats_one_machine_is_not_advised():
     """The second worker adds 4 % and 9 %."""
     hardly, enough = (advice(situation(1e6, speeds=(100, slower))) for slower in (4, 9))
-    assert (hardly["take"], enough["take"]) == ("one machine alone", "strategy.name=ddp")
-    assert hardly["auto"] == enough["auto"] == "would take gradients in every step, as ddp does with less memory"
+    assert (hardly["use"], enough["use"]) == ("one machine alone", "strategy.name=ddp")
+    assert hardly["auto"] == enough["auto"] == "would use gradients in every step, as ddp does with less memory"
 
 
 def test_a_row_that_beats_autos_rounds_is_advised_and_rounds_that_beat_gradients_are_named():
     short, thin, alone = situation(2.2, steps=8), situation(0.1), situation(100, speeds=(1,))
     assert "thin_link" in advice(short)["auto"]
-    assert advice(short)["take"] == "strategy.name=quantized strategy.bits=2 strategy.delay=1"
+    assert advice(short)["use"] == "strategy.name=quantized strategy.bits=2 strategy.delay=1"
     costly = situation(4)._replace(has_gpus=True)
     assert re.fullmatch("thin_link .* needs a recipe of its own", better_row(costly, forecasts(costly)))
     assert better_row(thin, forecasts(thin)) == better_row(alone, forecasts(alone)) == ""
@@ -104,9 +104,9 @@ def test_a_row_that_beats_autos_rounds_is_advised_and_rounds_that_beat_gradients
 
 def test_a_run_that_is_shorter_than_a_round_is_left_to_one_machine():
     short, long = (advice(situation(0.03, steps=steps)) for steps in (9, 2_000))
-    assert short["take"] == "one machine alone"
+    assert short["use"] == "one machine alone"
     assert "a longer run" in short["because"]
-    assert (long["take"], long["by hand"].split()[0]) == ("strategy.name=auto", "strategy.name=thin_link")
+    assert (long["use"], long["by hand"].split()[0]) == ("strategy.name=auto", "strategy.name=thin_link")
     assert short["auto"] == long["auto"], "auto does not shorten its rounds for a short run"
 
 

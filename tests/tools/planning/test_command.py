@@ -25,7 +25,7 @@ def test_a_plan_compares_strategies_and_names_one(capsys, tmp_path, monkeypatch)
     assert 50 <= float(compute[1]) < 500, "a busy machine is late"
     assert re.search(r"^one machine alone .* 1\.00", output, re.MULTILINE)
     assert re.search(r"^dpsgd .* not measured", output, re.MULTILINE), "the config's own"
-    assert re.search(r"^take +strategy.name=auto$", output, re.MULTILINE)
+    assert re.search(r"^use +strategy.name=auto$", output, re.MULTILINE)
     assert re.search(r"^by hand +strategy.name=thin_link", output, re.MULTILINE)
     assert [each.name for each in tmp_path.iterdir()] == ["small.yaml"]
 
@@ -61,8 +61,8 @@ def test_a_plan_tells_what_a_day_takes_of_a_bucket(capsys, tmp_path):
 
 def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path):
     auto = (write_config(tmp_path), "strategy.name=auto", "strategy.link=10gbit", "training.steps=2000")
-    assert "take      strategy.name=ddp\n" in planned(capsys, *auto)[1]
-    assert "take      strategy.name=auto" in planned(capsys, *auto, "--link", "1mbit")[1]
+    assert "use       strategy.name=ddp\n" in planned(capsys, *auto)[1]
+    assert "use       strategy.name=auto" in planned(capsys, *auto, "--link", "1mbit")[1]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_mistakes_are_named(capsys, tmp_path, arguments, complaint):
 def test_a_link_that_is_too_slow_is_not_refused(capsys, tmp_path):
     code, output, _ = planned(capsys, write_config(tmp_path), "--link", "1kbit", "--step-time", "50ms")
     assert code == 0
-    assert "take      one machine alone\nbecause   this will probably not beat one machine alone" in output
+    assert "use       one machine alone\nbecause   this will probably not beat one machine alone" in output
 
 
 def test_the_slower_direction_and_the_sum_of_the_speeds_count(capsys, tmp_path):

@@ -117,7 +117,7 @@ def test_gradients_are_advised_as_long_as_they_beat_one_host(is_sharded):
     coded = "quantized bits=2"
     assert taken(100) == ("ddp_cast" if is_sharded else "ddp")
     assert [taken(10), taken(3), taken(1)] == ["quantized", coded, f"{coded} delay=1"]
-    rounds = advice(cluster(0.2, step=2.0, is_sharded=is_sharded))["take"]
+    rounds = advice(cluster(0.2, step=2.0, is_sharded=is_sharded))["use"]
     assert rounds == "strategy.name=auto" if is_sharded else "strategy.group_size=8" in rounds
 
 

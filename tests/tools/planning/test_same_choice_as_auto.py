@@ -71,13 +71,13 @@ def test_plan_names_what_auto_takes_at_any_budget(capsys, monkeypatch, config_fi
         with pytest.raises(SystemExit, match="0"):
             main(["plan", str(config_file), *options])
         said = capsys.readouterr().out
-        lines = dict(re.findall(r"^(take|auto|by hand) +(.*)", said, re.MULTILINE))
-        if lines["take"] != "one machine alone":
-            strategy = load_config(config_file, lines.get("by hand", lines["take"]).split()).config.strategy
+        lines = dict(re.findall(r"^(use|auto|by hand) +(.*)", said, re.MULTILINE))
+        if lines["use"] != "one machine alone":
+            strategy = load_config(config_file, lines.get("by hand", lines["use"]).split()).config.strategy
             if {key: getattr(strategy, key, None) for key in settings} != settings:
                 assert settings["name"] == "thin_link" or speeds == "2,1,1", "only rounds and uneven workers are ranked otherwise"
                 assert TIE * learns(said, dict(strategy)) >= learns(said, settings), f"at {budget:.3g} bits"
             advised.add(strategy.name)
-        assert lines["auto"] == f"would take {words}", f"at {budget:.3g} bits"
+        assert lines["auto"] == f"would use {words}", f"at {budget:.3g} bits"
     undelayed = set() if latency == "30ms" else {"ddp", "ddp_cast"}  # they cannot bear that latency
     assert advised == {"thin_link", "quantized"} | undelayed

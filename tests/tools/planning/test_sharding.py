@@ -64,8 +64,8 @@ def test_sharded_workers_are_never_advised_ddp_and_auto_follows_their_link(capsy
     settings = ["model.width=32", "strategy.name=auto", "training.sharding=fsdp"]
     plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, link, None, "1s", None, None, 2)
     said = " ".join(capsys.readouterr().out.split())
-    assert f"take strategy.name={name} " in said
-    assert f"auto would take {of_auto}" in said
+    assert f"use strategy.name={name} " in said
+    assert f"auto would use {of_auto}" in said
     assert " ddp " not in said.replace("as ddp does", "")
     assert all(row in said for row in ("ddp: FSDP over all hosts", "torch's hybrid FSDP, bf16"))
 
@@ -107,7 +107,7 @@ def test_autos_memory_has_the_state_of_its_rounds_even_where_it_takes_gradients(
         settings = [*LARGE[:-1], f"strategy.name={name}", f"training.sharding={sharding}"]
         plan(load_config_or_model(str(CONFIG), settings, "1s"), 2, "100gbit", None, "1s", None, "26GB", 1)
         said = " ".join(capsys.readouterr().out.split())
-        assert "auto would take gradients" in said
+        assert "auto would use gradients" in said
         return "yes:" in said
 
     assert fits("quantized")
@@ -135,7 +135,7 @@ def test_a_full_shard_is_planned_with_its_bits_and_its_copy(capsys):
     assert bits["quantized weight_bits=no_copy"] == pytest.approx(4.2 + 2 * 32, rel=0.03)
     assert gigabytes(re.search(r"^copy +(\S+ .B)", said, re.MULTILINE)[1]) == pytest.approx(4 * parameters / 2, rel=0.05)
     assert "for each of the 8 devices that share a model" in said
-    assert re.search(r"take +strategy.name=quantized\n", said)
+    assert re.search(r"use +strategy.name=quantized\n", said)
 
 
 def test_hosts_that_cannot_hold_a_model_are_advised_a_full_shard_that_fits(capsys):

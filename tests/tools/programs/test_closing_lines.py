@@ -105,7 +105,7 @@ def test_both_figures_are_those_of_the_kernel(launched, habit, baseline):
         assert in_bytes(found[2]) == pytest.approx(plain, rel=0.04)
         assert ("the optimizer    has sent" in said) == (habit == "ZeRO")
         assert "of the time for the network" in said
-        assert "for this worker's own coding" in said
+        assert "for this worker's own compressing" in said
 
 
 def by_a_call(habit):
@@ -151,7 +151,7 @@ def test_a_better_setting_is_named_only_if_coding_has_cost_more_than_it_saved(
     summary = {"wire_bytes": sent, "ddp_wire_bytes": own_bytes, "exposed_seconds": 50.0, "seconds": 100.0} | entries
     advice = [line for line in network_lines(summary) if line.startswith("advice")]
     assert [line.rpartition("strategy.name=")[2] for line in advice] == ([advised] if advised else [])
-    assert all(f"coding took {coding_seconds:.1f} s, and saved an estimated" in line for line in advice)
+    assert all(f"compressing took {coding_seconds:.1f} s, and saved an estimated" in line for line in advice)
     assert not advice_entries(strategy, sent, own, times._replace(steps=3))
 
 

@@ -219,7 +219,7 @@ REFUSED = {
 def refusals(world):
     connect(1)
     for words, habits in REFUSED.items():
-        with pytest.raises(UserError, match=rf"{words}.*or take the strategy ddp"):
+        with pytest.raises(UserError, match=rf"{words}.*or use the strategy ddp"):
             disttrain.attach(engine_of(habits), **QUANTIZED)
     engine = engine_of(ZeroHabits(2))
     mistakes = {
