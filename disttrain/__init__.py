@@ -5,25 +5,18 @@
 The core is ``core``, ``worlds``, ``optim``, ``compression``, ``strategies``, ``driver``, ``integrations`` and ``testing``. The
 other packages are add-ons, which stand above it.
 
-The source uses these words throughout. ``docs/concepts.md`` has more, and ``CONTRIBUTING.md`` is the map.
+A term in italics is defined once, in the module that owns it. ``docs/concepts.md`` has the users' words, and ``CONTRIBUTING.md``
+is the map. These terms belong to the whole package:
 
-- A *worker* trains one replica of the model. It is usually one process. Under FSDP it is several, and rank 0 is the *leader*.
-- A *strategy* decides what workers exchange, and when. It sees the parameters as one flat vector ``x``, with a *row* for each
-  worker in this process: one in a real run, and all in a simulation. A *layout* lists each parameter's place in it, as a *unit*.
-- The *driver* runs a strategy inside the optimizer's step. Its object for one model is called ``attached``.
-- A *world* is a strategy's process group: its ranks are workers. A *lane* is a subgroup whose background thread runs *jobs*.
-- In a *round*, workers train alone for some steps. They then average their *deltas*, which are their changes since the *anchor*,
-  the model that all have in common. The mean *lands* when it is applied, maybe steps later. A *fragment* is a part of the model
-  with rounds of its own. A delta counts by its *work*: the samples or tokens behind it.
+- A *worker* trains one replica of the model. It is usually one process. Under FSDP it is several: see `worlds/shard_group.py`.
+- A *strategy* decides what workers exchange, and when. `strategies/base.py` says how it sees the model, and how the driver calls
+  it. It communicates through a ``World``, which is its process group, and that world's lanes: see `worlds/world.py`.
+- Some strategies average gradients in every step, and the others make rounds: see `strategies/rounds.py`.
 - In an *elastic run*, workers may come and go, and are also called *sites*. They exchange through a *store*: our *hub* server, an
-  S3 *bucket* or a folder. A *join line* is the text with its address and secret. Each round ends with a *record* of who has
-  contributed. *Guards* leave out broken deltas, and a round is *late* if its mean has not arrived when it should land.
-- A run's *log* is its records and its *notices*, which are workers' announcements such as "ready" or "gone". The *founders* are
-  its first workers, and the *members* are the workers that a round waits for. A newcomer loads a *snapshot* of the run's state.
-- A *tick* is a step of a strategy's timetable. While a round is late, steps go on and ticks do not.
+  S3 bucket or a folder. A *join line* is the text with its address and secret. `hub/protocol/` has the terms of its log.
 - In a *federated run*, each *client* has data of its own. In each round, the server asks a *cohort* of the clients to train.
-- In a *private run*, an *owner* invites the sites, and they see only the means that its *coordinator* process makes.
-- A worker's *share* is its number of samples in a step, and a *pass* is a micro-batch. The *balancer* gives slow workers less.
+- In a *private run*, the run's owner invites the sites, and they see only the means that its coordinator makes.
+- A *pass* is the forward and backward of one micro-batch.
 - In shapes such as ``[L, d]``, ``L`` is the number of workers in this process, and ``d`` the length of the flat vector.
 """
 

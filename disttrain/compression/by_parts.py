@@ -1,8 +1,7 @@
 """Averages gradients in place, while each process of a host sends only its own part of them to the other hosts.
 
-`stacks.py` joins the gradients to large matrices (*stacks*), and groups these in *messages*. A process's *local rank* is its rank
-in its host. Backward delivers the gradients a few at a time. As soon as all of a message's stacks are there, it passes three
-stages:
+`stacks.py` joins the gradients to stacks, and groups these in messages. Backward delivers the gradients a few at a time. As soon
+as all of a message's stacks are there, it passes three stages:
 
 1. Inside the host, each process gets the exact mean of its part.
 2. It averages that part with the processes with its local rank in the other hosts, in a job of the lane between them.

@@ -1,8 +1,7 @@
 """The codecs of a compressed exchange, which describe the layout of its messages to a world: plain floats, or payloads.
 
 A world needs a codec to check a message's norm, to join it from shards, or to have a coordinator average it. ``Codec`` in
-`worlds/messages.py` explains the methods. A *row* is one worker's message of b bytes, and n counts the senders. Every row has one
-parameter after another, in the order of :func:`by_shape`.
+`worlds/messages.py` explains the methods. Every row has one parameter after another, in the order of :func:`by_shape`.
 """
 
 import math

@@ -3,23 +3,20 @@
 Strategies call :class:`CompressedMean`. It combines a compressor, a feedback rule, and an exchange of `reducers.py`:
 
 1. The rule adds to each vector what compression has left out before.
-2. The exchange encodes the vector, sends these bytes (the *payload*), and averages all workers' payloads.
+2. The exchange encodes the vector, sends these bytes (the payload), and averages all workers' payloads.
 3. The rule stores what this payload has left out.
 
-Every worker sees the same payloads or means, so the results are bitwise equal on all. A payload's first byte says whether its
-gradient was *usual*: finite, and not far larger than before (`spikes.py`). The least such byte of all workers, ``least_status``,
-decides whether a parameter's new states are kept. A ``Header`` is something else: the metadata of a whole message.
+Every worker sees the same payloads or means, so the results are bitwise equal on all. A payload's status byte says whether its
+gradient was finite, and no spike (`spikes.py`). The least such byte of all workers, ``least_status``, decides whether a
+parameter's new states are kept. A ``Header`` is something else: the metadata of a whole message.
 
-A state's *kind* is its name, such as "error". A *local* state has a row for each worker, and a *shared* one is equal on all.
-Rules like EF21 keep local *estimates* of the gradients, and their shared mean; only for these is ``feedback.means`` not empty.
+A state's ``kind`` is its name, such as "error". A ``local`` state has a row for each worker, and a ``shared`` one is equal on
+all. Rules like EF21 keep local estimates of the gradients, and their shared mean; only for these is ``feedback.means`` not empty.
 
-An exchange in *two phases* makes each worker the *server* of one part of every vector. It averages that part, compresses the mean
-for all others, and keeps what this leaves out as its *server error*.
+An exchange in two phases (`reducers.py`) also compresses the mean. What that leaves out is kept too: see `server_errors.py`.
 
-A ``World`` is like a process group, a *lane* is a channel of it with a queue of jobs, and a ``ParameterSlice`` describes one
-parameter. In shapes, L counts the workers of this process (1 unless simulated), c the stacked parameters of one shape, and d
-their entries. Workers may join and leave an *elastic* run. Messages are *relayed* if its store, or a sharded worker's leader,
-passes them on.
+In shapes, L counts the workers of this process (1 unless simulated), c the stacked parameters of one shape, and d their entries.
+Messages are *relayed* if a hub's store, or a sharded worker's leader, passes them on.
 
 Workers may be weighted by the work that they have done, in one of two ways (see `worlds/weighing.py`):
 
@@ -331,12 +328,12 @@ class CompressedMean:
         keys = self._keys(params, g.device)
         mean_fits_in_g = into is None and may_overwrite and g.shape[1] == 1
         mean_memory = g if mean_fits_in_g else _view_in(into, params)
-        plain = Proposal(params[0], g, old, new={}, keys=keys, into=mean_memory, is_spike_free=self._are_usual(params, g))
+        plain = Proposal(params[0], g, old, new={}, keys=keys, into=mean_memory, is_spike_free=self._are_spike_free(params, g))
         if self.is_stateless:
             return plain
         return self._step.propose(params, plain, may_overwrite, is_weight_known, self.holds_errors)
 
-    def _are_usual(self, params: Sequence[ParameterSlice], g: Tensor) -> Tensor | None:
+    def _are_spike_free(self, params: Sequence[ParameterSlice], g: Tensor) -> Tensor | None:
         """Returns booleans ``[c, L]``; None if this run does not look for spikes."""
         return None if self._guard is None else self._guard.are_spike_free(params, g)
 
@@ -347,15 +344,15 @@ class CompressedMean:
         return torch.stack(own).to(device, non_blocking=True)
 
     def _run(self, exchange: Exchange, lane: World, proposals: Sequence[Proposal], header: Header) -> Iterable[Delivery]:
-        """Runs an exchange. If its payloads cannot say which gradients are usual, a small extra all-reduce finds that out."""
+        """Runs an exchange. If its payloads cannot mark spikes, a small extra all-reduce finds that out."""
         spike_free_here = [proposal.is_spike_free for proposal in proposals if proposal.is_spike_free is not None]
         if not spike_free_here or exchange.marks_payloads:
             return exchange.run(lane, proposals, header)
         unmarked = [replace(proposal, is_spike_free=None) for proposal in proposals]
         deliveries = list(exchange.run(lane, unmarked, header))  # a generator communicates only when it is read
-        if self._is_relayed:  # a relay cannot carry that all-reduce, so every finite gradient counts as usual
+        if self._is_relayed:  # a relay cannot carry that all-reduce, so no finite gradient counts as a spike
             return [each._replace(least_status=NO_SPIKE * each.least_status.clamp(max=FINITE)) for each in deliveries]
-        return _marked_as_usual(lane, deliveries, spike_free_here)
+        return _with_spikes_marked(lane, deliveries, spike_free_here)
 
     def _is_kept(self, received: Delivery) -> Tensor | None:
         """Returns booleans ``[c, 1, 1, 1]``: whether each parameter's new states are stored. None stands for all."""
@@ -381,7 +378,7 @@ class CompressedMean:
         proposals = []
         for param in order:
             g = given[param][None]
-            proposals.append(Proposal(param, g, old={}, new={}, is_spike_free=self._are_usual([param], g)))
+            proposals.append(Proposal(param, g, old={}, new={}, is_spike_free=self._are_spike_free([param], g)))
         results = list(self._run(AllReduce(), lane, proposals, header))
         attendance = results[0].attendance
         means = {}
@@ -529,12 +526,12 @@ def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tens
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
 
 
-def _marked_as_usual(lane: World, deliveries: Sequence[Delivery], spike_free_here: list[Tensor]) -> list[Delivery]:
+def _with_spikes_marked(lane: World, deliveries: Sequence[Delivery], spike_free_here: list[Tensor]) -> list[Delivery]:
     """All-reduces ``spike_free_here``, and gives the status ``NO_SPIKE`` to finite parameters that have no spike anywhere."""
     share_of_spikes = lane.mean((~torch.cat(spike_free_here)).T.float())[0]
-    usual_everywhere = (share_of_spikes == 0).split([len(flags) for flags in spike_free_here])
+    spike_free_everywhere = (share_of_spikes == 0).split([len(flags) for flags in spike_free_here])
     marked = []
-    for delivery, is_spike_free in zip(deliveries, usual_everywhere, strict=True):
+    for delivery, is_spike_free in zip(deliveries, spike_free_everywhere, strict=True):
         least_status = delivery.least_status.clamp(max=FINITE) * (1 + is_spike_free.byte())  # NO_SPIKE is twice FINITE
         marked.append(delivery._replace(least_status=least_status))
     return marked

@@ -1,11 +1,10 @@
 """The memory of error feedback: a tensor for each kind of state, in which every parameter has a slice.
 
-An exchange reads a parameter's *old* states, and computes *new* ones beside them. Whether it keeps those is known only when all
+An exchange reads a parameter's old states, and computes new ones beside them. Whether it keeps those is known only when all
 workers' payloads have arrived. So the new states are usually temporaries, which live as long as the exchange of one of DDP's
 buckets. :class:`NewStates` has the other cases.
 
-A *kind* is a state's name, such as "error". A ``ParameterSlice`` describes a parameter, and c counts stacked parameters of one
-shape.
+A ``kind`` is a state's name, such as "error". In shapes, c counts stacked parameters of one shape.
 """
 
 from collections.abc import Mapping, Sequence

@@ -3,13 +3,13 @@
 ``CompressedMean`` calls it for each group of c parameters of one shape. Nothing here communicates. There are three ways:
 
 - Usually, the rule's own ``propose`` and ``commit`` run: see `error_feedback.py`.
-- *Fused*: the compressor applies the rule while it encodes, which saves passes over the memory.
-- *Compact*: the error is stored in four bits, so it is decoded first and encoded afterwards: see `compact_error.py`.
+- Fused: the compressor applies the rule while it encodes, which saves passes over the memory.
+- Compact: the error is stored in four bits, so it is decoded first and encoded afterwards: see `compact_error.py`.
 
 To save memory, the gradient, the new error and the mean may use one tensor in turn. So the order of the writes matters.
 
-`reducers.py` defines the ``Proposal`` that is sent, and the ``Delivery`` that comes back. A state's *kind* is its name. A rule's
-``local`` kinds have a row for each worker, and its ``shared`` ones are equal on all.
+`reducers.py` defines the ``Proposal`` that is sent, and the ``Delivery`` that comes back. A rule's ``local`` kinds have a row for
+each worker, and its ``shared`` ones are equal on all.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,13 +1,12 @@
 """A compressed mean in which a group of processes, usually those of a host, sends its gradient only once.
 
-A plan joins the gradients to large *stacks*, and cuts each into a *part* for every process of the group. Under ``row_column``,
-the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. A process's *local rank* is its
-rank in the group. It averages its part with the same local rank of the other groups, by a :class:`CompressedMean` of its own: see
-`by_parts.py`. So the states of error feedback are divided among the processes.
+A plan joins the gradients to large stacks, and cuts each into equal parts, one for every local rank of the group. Under
+``row_column``, the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. Each process
+averages its part with the same local rank of the other groups, by a :class:`CompressedMean` of its own: see `by_parts.py`. So the
+states of error feedback are divided among the processes.
 
-With two phases (`reducers.py`), each group is also the *server* that averages a slice of every part, and compresses the mean.
-What that leaves out is its *server error*. The bytes that a group sends then grow neither with its members nor with the groups.
-`strategies/compressed.py` is the caller.
+With two phases (`reducers.py`), each group also averages a slice of every part, and compresses that mean again. The bytes that a
+group sends then grow neither with its members nor with the groups. `strategies/compressed.py` is the caller.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,7 @@
 """Quantizers: they round every entry to an integer of few bits, and send a scale for each block of entries.
 
-:class:`Blockwise` lays out the payload, and its subclasses define the rounding. A vector of d entries is processed in *chunks* of
-m entries, so that temporaries stay small. ``keys`` are random seeds, one for each vector. `base.py` has the interface.
+:class:`Blockwise` lays out the payload, and its subclasses define the rounding. A vector of d entries is processed in chunks of m
+entries, so that temporaries stay small. ``keys`` are random seeds, one for each vector. `base.py` has the interface.
 """
 
 import math

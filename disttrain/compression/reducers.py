@@ -4,10 +4,10 @@ They are :class:`Gather`, :class:`TwoPhase` and :class:`AllReduce`. All paramete
 one message, but each is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked,
 ``[c, ...]``, and compressed by the same kernels. L counts the workers of this process, and d a parameter's entries.
 
-A reducer takes a :class:`Proposal` for each stack, and returns a :class:`Delivery`. A payload's first byte is its *status byte*:
-0 if the vector was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These
-are 0, 1 and 2, so the least of all workers' status bytes tells the worst case. The class ``Header`` is unrelated: it has a
-message's metadata, such as the senders' work.
+A reducer takes a :class:`Proposal` for each stack, and returns a :class:`Delivery`. A payload's status byte is 0 if the vector
+was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These are 0, 1 and 2, so
+the least of all workers' status bytes tells the worst case. The class ``Header`` is unrelated: it has a message's metadata, such
+as the senders' work.
 
 ``Exchange.run`` blocks, in the thread that called ``CompressedMean.exchange_update``. That is usually a lane's thread.
 """
@@ -253,9 +253,7 @@ class TwoPhase(Exchange):
             for proposal, parts, received in zip(proposals, cuts, served, strict=True)
         ]
         for proposal, mean, received in zip(proposals, means, served, strict=True):
-            if (
-                proposal.is_spike_free is not None
-            ):  # only a server sees the status bytes of all senders, so it passes on the least
+            if proposal.is_spike_free is not None:  # only a server sees all senders' statuses, so it passes on the least
                 mean[..., 0].mul_(_least_status(received))
 
         # Phase 2, an all-gather: every worker gets all servers' compressed means.

@@ -1,7 +1,7 @@
 """Saves and restores the errors of an exchange in two phases, also if the run resumes with other workers.
 
-In ``TwoPhase`` of `reducers.py`, each worker is the *server* of one part of every parameter. It compresses that part's mean, and
-keeps what is left out as its *server error*. The parts depend on the number of workers, so these errors may have to be cut anew.
+In ``TwoPhase`` of `reducers.py`, each worker compresses the mean of one part of every parameter, and keeps what is left out as
+its *server error*. The parts depend on the number of workers, so these errors may have to be cut anew.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,7 @@
 """Sparsifiers: they keep the largest entries of a vector, the largest of each block, or randomly drawn ones.
 
 The kept entries are a vector themselves, which another compressor encodes. A payload is that compressor's payload, followed by
-the entries' *indices*, that is, their indices. Its first byte, the *status byte*, says whether the whole vector was finite.
+the entries' indices.
 
 ``keys`` are random seeds, one for each vector. `base.py` defines the error bounds: ``Contraction`` with δ, ``Variance`` with ω.
 

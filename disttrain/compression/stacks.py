@@ -1,12 +1,12 @@
 """Joins a model's gradients or deltas to a few large *stacks*, so that a GPU codes many matrices with the same kernels.
 
-A stack is a matrix with the rows of neighbouring parameters of one *width*, which is the length of their rows. A very large
+A stack is a matrix with the rows of neighbouring parameters of one width, which is the length of their rows. A very large
 parameter fills several stacks, and all biases and norms lie in flat ones.
 
-A stack is cut into a *part* for each process of a host. ``TwoPhase`` of `reducers.py` cuts each part again, so that each host
-averages one slice, as its *server*. Whoever gets one of the smallest slices is here its *owner*. Zeros pad a stack, so that all
-owners get equally many whole *bands*: the groups of rows that ``row_column`` codes together. `vector_parts.py` stacks the deltas
-of a round like this. Gradients have stacks of tiles under ``row_column`` (`tiles/`), and these stacks under other compressors.
+A stack is cut into equal parts, one for each process of a host. ``TwoPhase`` of `reducers.py` cuts each part again, so that each
+host averages one slice. A stack thus has ``num_slices`` slices in all. Zeros pad it, so that all slices have equally many whole
+bands (`row_column/geometry.py`). `vector_parts.py` stacks the deltas of a round like this. Gradients have stacks of tiles under
+``row_column`` (`tiles/`), and these stacks under other compressors.
 
 The stacks follow from the parameters' shapes and the numbers of processes alone. So neither DDP's buckets nor the device can
 change a result. Saved states are laid out by the stacks: a change to their sizes changes the format of checkpoints.

@@ -2,8 +2,8 @@
 
 The answer stays on the device, as a mask, so the host does not wait for a GPU. ``CompressedMean`` asks for it before it sends.
 
-A *group* of `alike.py` has c vectors of d entries for each of the L workers in this process. A vector may join several parameters
-(`stacks.py`). It is then cut into k equal *blocks*, so short that each lies in one parameter, which this file calls its *owner*.
+A group of `alike.py` has c vectors of d entries for each of the L workers in this process. A vector may join several parameters
+(`stacks.py`). It is then cut into k equal blocks, so short that each lies in one parameter, which this file calls its ``owner``.
 Otherwise, k is 1.
 """
 

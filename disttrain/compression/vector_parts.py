@@ -1,10 +1,10 @@
 """Cuts the vectors of a round into the parts that the workers of a host send, and joins the parts of a result.
 
-The workers of a host have the same model, so each sends only one part of it to the other hosts. A worker's *local rank* is its
-rank in its host. A real process has one local rank and L = 1 workers; a simulation has all local ranks and all workers.
+The workers of a host have the same model, so each sends only one part of it to the other hosts. A real process has one local rank
+and L = 1 workers; a simulation has all local ranks and all workers.
 
-`stacks.py` joins the parameters to large matrices (*stacks*), and groups these in *messages*. A *segment* is a parameter's
-entries in one stack. Every stack is cut into a part for each local rank, whatever the number of hosts. For example:
+`stacks.py` joins the parameters to stacks, and groups these in messages. Every stack is cut into a part for each local rank,
+whatever the number of hosts. For example:
 
     the whole vector    a a a a a a b b c c
     its stacks          [a a a a a a] [b b c c]

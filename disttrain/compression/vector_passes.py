@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 CHUNK_ENTRIES = {"cpu": 2**19}
-"""The number of entries, over all rows, in a *chunk*: the chunk that is processed at a time. That is 2 MB in float32."""
+"""The number of entries, over all rows, in a chunk that is processed at a time. That is 2 MB in float32."""
 CHUNK_ENTRIES_ELSEWHERE = 2**25
 """The number of entries in a chunk on other devices, where only the temporaries' size matters."""
 LARGE_BYTES = 4 << 20

@@ -1,9 +1,9 @@
 """Keeps exact zeros in quantizers that have no level for zero, such as signs, without sending more bytes.
 
 A zero says that a worker has not changed an entry: a frozen row, a pruned weight, a token that it has never seen. Signs and odd
-levels would move such an entry by the size of its neighbours. So a *block* (the entries that share a scale) that has zeros beside
-other entries gets another code, whose levels are whole multiples of the scale, including 0. A negative scale marks it. All other
-blocks are coded as if this module did not exist.
+levels would move such an entry by the size of its neighbours. So a block of entries with one scale that has zeros beside other
+entries gets another code, whose levels are whole multiples of the scale, including 0. A negative scale marks it. All other blocks
+are coded as if this module did not exist.
 
 Three levels need two bits. So with one bit for each entry, such a block sends every second entry: the half with more energy. The
 two lowest bits of the scale say which. Error feedback sends the other half later.

@@ -3,8 +3,7 @@
 An override ``optimizer.lr=3e-4`` replaces the value at its key; its value is read by the rules of the file. A
 name in place of a component, as in ``strategy=econtrol``, stands for that component's ``name``.
 
-A *component* is a section whose ``name`` chooses a class, such as ``optimizer``. The *stamp* is the comment with release and
-format at the top of a config that a run has stored. In this file, a *notice* is a message for the user.
+The *stamp* is the comment with release and format at the top of a config that a run has stored.
 """
 
 import math

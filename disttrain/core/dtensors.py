@@ -1,6 +1,6 @@
 """Helpers for code that serves both whole models and those that FSDP2 has sharded.
 
-A sharded parameter is a ``DTensor``: it has the whole parameter's shape, but each process holds only its own *shard*.
+A sharded parameter is a ``DTensor``: it has the whole parameter's shape, but each process holds only its own shard.
 """
 
 from collections.abc import Iterable

@@ -1,6 +1,6 @@
 """Configs in which one setting changes the defaults of others, as in some strategies.
 
-So that this surprises nobody, a run logs a *notice* of the form ``strategy.a=1 also sets b=2``.
+So that this surprises nobody, a run logs a notice of the form ``strategy.a=1 also sets b=2``.
 """
 
 import json

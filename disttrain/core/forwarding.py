@@ -7,7 +7,7 @@ not import ``legacy``. Each hook does nothing until something is missing or refu
 - a call in ``OLD_CALLS`` that fails is retried by ``legacy/calls.py``, which knows the old arguments;
 - a method or property in ``OLD_MEMBERS``, or an attribute to assign in ``OLD_CALLBACKS``, is defined in ``legacy/members.py``;
 - a user's subclass of a class in ``OLD_PLUGINS`` that defines ``build`` is completed by ``legacy/calls.py``;
-- a user's strategy that defines members of a *role* (an optional base class) is given that role by ``legacy/roles.py``;
+- a user's strategy that defines members of a role (an optional base class) is given that role by ``legacy/roles.py``;
 - a user's config of local updates that does not say what its settings do is completed by ``legacy/by_name.py``.
 
 The tables name classes without their module, so that classes can move.

@@ -1,4 +1,4 @@
-"""Handles tensors whose entries lie in memory in an unusual order. The *logical* order is that of a contiguous tensor."""
+"""Handles tensors whose entries lie in memory in an unusual order. The logical order is that of a contiguous tensor."""
 
 from torch import Tensor
 

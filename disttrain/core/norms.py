@@ -1,4 +1,4 @@
-"""Limits on the norms of gradients and deltas. A *delta* is the change of a worker's weights over some local steps.
+"""Limits on the norms of gradients and deltas.
 
 A delta that is far larger than the weights shows that its worker has diverged. `strategies/validity.py` and the guards of elastic
 runs detect that with these bounds.

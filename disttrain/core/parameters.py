@@ -1,9 +1,9 @@
 """Stores a module's trainable parameters in one flat vector, each in row-major order. As a rule, they are views of it.
 
-Strategies exchange and mix vectors ``[workers, d]``, not modules. The vector *is* the model: writing to it changes the parameters
+Strategies exchange and mix vectors ``[workers, d]``, not modules. The vector is the model: writing to it changes the parameters
 without a copy, and vice versa. Every parameter starts at a multiple of ``alignment`` entries, so that no block of a compressor
-spans two parameters. The entries between parameters are always zero. The vector is real: a complex parameter has a last axis of
-2 in it.
+spans two parameters. The entries between parameters are always zero. The vector is real: a complex parameter has a last axis of 2
+in it.
 
 A ``ParameterSlice`` says where one parameter lies, a ``Layout`` lists them all, and a ``ParameterVector`` owns the memory.
 Throughout the package, a variable ``param`` is such a slice, and ``parameter`` is torch's tensor.

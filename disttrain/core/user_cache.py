@@ -1,6 +1,6 @@
 """Keeps small results in the user's cache folder, so that later starts need not compute them again.
 
-Unlike hosts and several users may share that folder, and it may be full or read-only. So an entry is found by a *key* that has
+Unlike hosts and several users may share that folder, and it may be full or read-only. So an entry is found by a key that has
 everything on which it depends. It counts only if this user has written it for that key, and if it is undamaged. There are no
 locks: processes that start together each compute the result, and replace the file whole. Any entry may be deleted at any time.
 """

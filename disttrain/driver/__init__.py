@@ -3,7 +3,7 @@
 `stepping.py` hooks into the optimizer's step, and its subclass in `attachment.py` adds evaluating, ending and saving. Begin with
 `stepping.py`. A driver holds two objects, which are chosen when the strategy is attached:
 
-- Its *weights* (`model_state/`) stay in place, lie in a strategy's vector, or are FSDP's shards (`sharded/`).
+- Its ``weights`` (`model_state/`) stay in place, lie in a strategy's vector, or are FSDP's shards (`sharded/`).
 - Its *route* (`routes/`) brings gradients to the strategy: by DDP's hook, after FSDP's reduction, or in the optimizer's step.
   `routing.py` chooses it for a whole model. ``comm_hook`` and ``disttrain attach`` use the same routes without a driver.
 

@@ -1,8 +1,8 @@
 """Attaches a strategy to a module, and does what a loop needs between steps: evaluating, ending, saving and restoring.
 
-The steps themselves are in the base class, in `stepping.py`. Under a *replicated* strategy, all workers have the same weights
-after every step. Under others they train apart between rounds, and are *merged* at the end. A strategy's ``shared`` state is
-equal on all workers, and its ``local`` state is each worker's own.
+The steps themselves are in the base class, in `stepping.py`. Under a ``replicated`` strategy, all workers have the same weights
+after every step. Under others they train apart between rounds, and are merged at the end. A strategy's ``shared`` state is equal
+on all workers, and its ``local`` state is each worker's own.
 """
 
 import copy

@@ -1,13 +1,13 @@
 """Exchanges the workers' status: one small message with their loss, their speed, and whether they want to stop.
 
-Every worker's driver sends it by ``Strategy.agree``, an all-reduce mean. The *balancer* gives slow workers fewer samples or
-steps. It times *windows* of a few steps, and the status is sent at the end of each. A loop that logs metrics also sends it about
-once a second. All workers must choose the same steps for that, so they compute the next step from numbers that they have
-exchanged before. Workers that used their own clocks would drift apart and hang.
+Every worker's driver sends it by ``Strategy.agree``, an all-reduce mean. `balance/` gives slow workers fewer samples or steps. It
+times windows of a few steps, and the status is sent at the end of each. A loop that logs metrics also sends it about once a
+second. All workers must choose the same steps for that, so they compute the next step from numbers that they have exchanged
+before. Workers that used their own clocks would drift apart and hang.
 
 A strategy with ``agrees_late`` does not wait for all workers in every step. Its workers do not wait for a status either: they
-receive it *late*, some steps after sending, so a stop request takes up to two intervals. The logged loss is then each worker's
-own, and ``mean_loss`` is the last mean over workers. In an elastic run, the status piggybacks on the rounds: see
+receive it some steps after sending, so a stop request takes up to two intervals. The logged loss is then each worker's own, and
+``mean_loss`` is the last mean over workers. In an elastic run, the status piggybacks on the rounds: see
 `elastic_runs/driver/status.py`.
 """
 
@@ -82,7 +82,7 @@ class _Sent:
 class StatusExchange:
     """Sends and receives the status through the strategy. The loop's thread calls it after every step, but few steps exchange.
 
-    All workers must make the same calls. An *effort* is a worker's timing of one window, which the balancer gets.
+    All workers must make the same calls.
 
     Attributes:
         own: this worker's mean loss since the last message.

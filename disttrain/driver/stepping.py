@@ -5,11 +5,10 @@
 2. The optimizer steps. A pre-hook cannot cancel that, so it drops the gradients of a step that must change nothing.
 3. The step post-hook calls the strategy's ``after_step``, which starts rounds and applies their means.
 
-The driver holds two objects, which are chosen when the strategy is attached. Its *weights* know where the parameters lie
-(`model_state/weights.py`), and its *route* how gradients reach the strategy (`routes/base.py`).
+The driver holds two objects, which are chosen when the strategy is attached. Its ``weights`` know where the parameters lie
+(`model_state/weights.py`), and its ``route`` how gradients reach the strategy (`routes/base.py`).
 
 A strategy is ``replicated`` if all workers have equal weights after every step, and ``lockstep`` if they stay within a round.
-A *pass* is one forward and backward.
 """
 
 import math

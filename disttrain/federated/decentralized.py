@@ -1,7 +1,7 @@
 """Simulates federated rounds without a server, by driving one :class:`~disttrain.federated.member.Member` for each client.
 
-A *member* is a client that also does the server's work when its turn comes: it samples a cohort, and averages the results.
-This is a discrete-event simulation in virtual time, on one thread. `member_processes.py` has real processes.
+A ``Member`` is a client that also does the server's work when its turn comes: it samples a cohort, and averages the results. This
+is a discrete-event simulation in virtual time, on one thread. `member_processes.py` has real processes.
 """
 
 from collections import Counter

@@ -6,13 +6,13 @@ An algorithm is three pure functions over flat vectors::
     reply, state'    = client(message, state, work)        the clients of one block, as rows [L, d]
     server'          = aggregate(server, replies, plan)    from sums over all clients that answered
 
-There are N clients and d parameters. A *block* is L clients that are computed at once. Each takes K local steps at the rate η_l.
+There are N clients and d parameters. The L clients of a ``block`` are computed at once. Each takes K local steps at the rate η_l.
 
 The server is a few vectors ``[d]`` by name; one of them, ``x``, is the model. Each client has a few vectors of its own, too. The
 algorithm does not know who computes which block, nor what happens to clients that do not answer: it gets sums of what arrived.
 
 A client's new state is kept only after the server has taken its reply. Otherwise sums over clients that the server keeps, such as
-SCAFFOLD's c = mean c_i, would no longer match the clients. A client's state may also hold what the *server* remembers of it
+SCAFFOLD's c = mean c_i, would no longer match the clients. A client's state may also hold what the server remembers of it
 (FedAMD's caches, MIFA's memory): it is kept in the same place, and nothing is sent for it.
 
 **Clients** compute gradients of their own losses, take local steps, and send vectors. An algorithm sees its clients' data through

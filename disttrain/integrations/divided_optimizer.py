@@ -3,7 +3,7 @@
 Only the callback for the Trainer of transformers collects that state for a checkpoint. Other loops would save a part of it.
 
 An optimizer's ``config.sharding`` is the setting. Its attribute ``sharding`` is None until ``shard()`` has divided its matrices
-among the workers of ``sharding.host``. A *member* is one of the optimizers that the loop steps.
+among the workers of ``sharding.host``. A ``member`` is one of the optimizers that the loop steps.
 """
 
 from torch.optim import Optimizer

@@ -1,7 +1,6 @@
 """Starts a strategy on a model that ``fully_shard`` has divided, in a run without ``join``.
 
-Each device mesh is one worker, and so is each replica of a hybrid mesh. The processes of a worker are also called a *shard
-group*, and the first of them is its *leader*. A process's *peers* hold the same shards in the other shard groups.
+Each device mesh is one worker, and so is each replica of a hybrid mesh.
 """
 
 import socket

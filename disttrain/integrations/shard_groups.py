@@ -1,8 +1,7 @@
 """The weights of models under FSDP2 in a run without ``join``. Its workers are fixed, and all share one process group.
 
-A *shard group*, or sharded worker, is the processes that hold one copy of the model together, usually those of one host. FSDP
-exchanges inside a shard group, and the strategy between shard groups. `meshes.py` finds the shard groups, and picks one of these
-classes.
+FSDP exchanges inside a shard group, and the strategy between shard groups. `meshes.py` finds the shard groups, and picks one of
+these classes.
 
 They add to `driver/sharded/` the refusals and warnings that a loop with ``attach`` needs.
 """

@@ -1,7 +1,7 @@
 """``--max-restarts`` for an elastic run in which no living worker has the state: a host restarts the run from its checkpoint.
 
-The log is write-once, so the rounds since that checkpoint cannot be undone. Instead, the run gets a new *attempt* with a log of
-its own. The join line stays valid.
+The log is write-once, so the rounds since that checkpoint cannot be undone. Instead, the run gets a new attempt with a log of its
+own. The join line stays valid.
 """
 
 import time

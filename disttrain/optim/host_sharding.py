@@ -1,14 +1,12 @@
 """Divides the matrices of Muon, SOAP and COSMOS among the workers of a host: the setting ``optimizer.sharding``.
 
-A *block* is a weight matrix, or several of one shape. Its *direction* is its update before the learning rate.
+Under data parallelism every worker has the same gradients, and would do the same work. So each ``MatrixBlock`` gets an owner in
+each host: the worker that keeps its state and computes its direction. Every host repeats that work, because the directions would
+cost the slow link many times what compressed gradients do. The owners depend only on the blocks' order and costs, and on the
+host's size.
 
-Under data parallelism every worker has the same gradients, and would do the same work. So each block gets an *owner* in each
-host: the worker that keeps its state and computes its direction. Every host repeats that work, because the directions would cost
-the slow link many times what compressed gradients do. The owners depend only on the blocks' order and costs, and on the host's
-size.
-
-The host gathers the directions in *waves* of a few blocks from each worker, so that nobody holds them all. They are rounded to
-the dtype in which they are sent. The owner applies the rounded values too, even if it is alone in its host. So all replicas stay
+The host gathers the directions in waves of a few blocks from each worker, so that nobody holds them all. They are rounded to the
+dtype in which they are sent. The owner applies the rounded values too, even if it is alone in its host. So all replicas stay
 equal.
 
 ``MatrixOptimizer.shard`` sets this up. Parameters that FSDP has sharded are another case: see ``sharded_matrices.py``.

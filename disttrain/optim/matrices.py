@@ -1,10 +1,10 @@
 """Finds the matrices that Muon, SOAP and COSMOS step, and defines their common settings.
 
-A *block* is one matrix, or several of one shape: a whole parameter, the slices of stacked experts, a flattened convolution, or a
-part of a fused QKV.
+A *matrix block* is one matrix, or several of one shape: a whole parameter, the slices of stacked experts, a flattened
+convolution, or a part of a fused QKV.
 
-``host_sharding.py`` and ``sharded_matrices.py`` use :func:`assign_owners` to give each block an *owner*: the process that keeps
-its state and computes its update.
+``host_sharding.py`` and ``sharded_matrices.py`` use :func:`assign_owners` to give each block an owner: the process that keeps its
+state and computes its update.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,10 +4,9 @@ One optimizer holds all parameters of a model. A group's ``algorithm`` says how 
 for matrices, or by ``"adamw"``, for the rest. Matrices of one shape are stacked and computed together: ``[k, m, n]``.
 The optimizer's ``defaults``, which schedulers read, are the settings of the matrices.
 
-A *block* is a parameter, or some of its rows, seen as one or more matrices of one shape (``matrices.py``). Its *direction* is its
-update before the learning rate. If processes divide the work, a block's *owner* keeps its state and computes its direction. The
-directions are then sent in *waves* of a few blocks. To follow a step, read ``step``, ``_step_matrices`` and
-``_directions_of_stack``.
+The work is divided into the matrix blocks of `matrices.py`. A block's *direction* is its update before the learning rate. If
+processes divide the work, a block's owner keeps its state and computes its direction. The directions are then sent in waves of a
+few blocks. To follow a step, read ``step``, ``_step_matrices`` and ``_directions_of_stack``.
 
 State is float32 whatever the parameters' dtype (float64 for float64), exists from the start, and each tensor owns its memory.
 Gradients are never written to. If a gradient is not finite, the step changes neither parameters nor state.

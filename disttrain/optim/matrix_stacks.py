@@ -1,7 +1,6 @@
 """Stacks weight matrices of one shape to ``[k, m, n]``, so that ``MatrixOptimizer`` computes them with the same kernels.
 
-A *block* is a parameter, or some of its rows, seen as one or more matrices ``[count, m, n]``. The optimizer keeps its state by
-parameter, as torch does. So every step stacks the state anew, and writes it back.
+The optimizer keeps its state by parameter, as torch does. So every step stacks the state anew, and writes it back.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Sends the state of Muon, SOAP or COSMOS between the workers of a host, after ``optimizer.sharding`` has divided it.
 
-A *block* is a weight matrix, or several of one shape. In each host, only one worker keeps its state: its *owner*
-(``host_sharding.py``). The others need that state only for a checkpoint, or when replicas have drifted apart.
+In each host, only a matrix block's owner keeps its state (``host_sharding.py``). The others need that state only for a
+checkpoint, or when replicas have drifted apart.
 """
 
 from collections.abc import Callable, Mapping, Sequence

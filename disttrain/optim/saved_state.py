@@ -2,8 +2,8 @@
 
 They keep the state in float32, check that a loaded state fits, and convert the state of sharded matrices to DTensors and back.
 
-Under FSDP, one process, a matrix's *owner*, holds its whole state, and the others hold empty tensors. An *entry* is one named
-tensor of a parameter's state, such as "momentum".
+Under FSDP, one process, a matrix's owner, holds its whole state, and the others hold empty tensors. An entry is one named tensor
+of a parameter's state, such as "momentum".
 """
 
 from collections.abc import Mapping, Sequence

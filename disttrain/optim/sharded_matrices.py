@@ -1,10 +1,10 @@
 """Steps matrices that torch's FSDP has sharded, although Muon, SOAP and COSMOS need them whole.
 
-``MatrixOptimizer`` calls it. A *block* is a matrix, or several of one shape. Its *direction* is its update before the learning
-rate, and its *holders* are the processes that have its shards.
+``MatrixOptimizer`` calls it. It works on the matrix blocks of `matrices.py`. A block's ``holders`` are the processes that have
+its shards.
 
 Each matrix has one owner among the processes that hold it, and only the owner has its state. In a step, one all-to-all brings the
-gradients to their owners, and another takes the directions back (as in Dion, arXiv 2504.05295). This is done in *waves* of a few
+gradients to their owners, and another takes the directions back (as in Dion, arXiv 2504.05295). This is done in waves of a few
 matrices, so that no process holds many whole matrices at a time.
 
 A saved state does not depend on the owners. Its tensors are DTensors, which torch's checkpoints can reshard for any number of

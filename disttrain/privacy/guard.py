@@ -3,8 +3,8 @@
 Opacus samples, clips and adds the noise. Deltas, compression and error feedback only process its result, and so cost no ε. This
 module keeps the budget, makes the random numbers secret, and refuses what would send anything else about the site's data.
 
-A *site* is one participant's training process. It must be in a *private run*, in which sites see only means of each other's
-updates. That is access control, and by itself no differential privacy.
+A site must be in a private run, in which sites see only means of each other's updates. That is access control, and by itself no
+differential privacy.
 """
 
 import math
@@ -154,8 +154,8 @@ class Privacy:
     def _pre_step(self, clip_and_add_noise: Callable[[], bool], closure: object = None) -> bool:
         """Replaces Opacus's ``pre_step``. Returns whether the inner optimizer steps, which it does not in the middle of a batch.
 
-        Opacus's ``BatchMemoryManager`` may divide a batch into *parts*, each with its own ``optimizer.step()``. ``part`` is
-        "last" for the final one, "earlier" for the others, and None without a new part, as when batches are not divided.
+        Opacus's ``BatchMemoryManager`` may divide a batch into parts, each with its own ``optimizer.step()``. ``part`` is "last"
+        for the final one, "earlier" for the others, and None without a new part, as when batches are not divided.
 
         A batch is one step, whether it is trained or skipped. If one part is left out, all are: which rows are in a part depends
         on the other rows, so one more row could change the sum of the remaining parts by far more than the clipping norm.

@@ -1,6 +1,6 @@
 """Writes a run's metrics to ``metrics.jsonl``, the console and the trackers, and its summary and report at the end.
 
-A *record* is the dict of metrics of one logged step. A script may add metrics of its own. These never replace disttrain's keys,
+A record is the dict of metrics of one logged step. A script may add metrics of its own. These never replace disttrain's keys,
 because resuming and the report rely on those keys.
 """
 

@@ -1,7 +1,7 @@
 """Writes ``trace.json``: each worker's activity over time, for https://ui.perfetto.dev or chrome://tracing. Both work offline.
 
 The format is Chrome's "Trace Event Format": a process for each rank, a thread for each row, and complete events in microseconds.
-In this file, a *row* is a track in the viewer, and a *span* is one bar on it.
+In this file, a ``row`` is a track in the viewer, and a ``span`` is one bar on it.
 
 Every worker writes its part to a file of its own. The worker that writes the run folder joins the parts at the end.
 """

@@ -1,7 +1,7 @@
 """Supports ``runs_anywhere = True``, with which a user's strategy also works in elastic, private and sharded runs.
 
-Such a strategy only calls ``world.mean``. It gets a wrapped world, which sends each of these vectors as an *update*: with a
-header by which the guards, the outlier filter of an elastic run, can judge it (see `validity.py`).
+Such a strategy only calls ``world.mean``. It gets a wrapped world, which sends each of these vectors with a header, by which the
+guards of an elastic run can judge it (see `validity.py`).
 """
 
 import torch

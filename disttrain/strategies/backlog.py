@@ -1,9 +1,9 @@
 """Counts the steps that have not reached the anchor yet, for workers that keep training while rounds are late.
 
-``thin_link`` and ``auto`` use it in elastic runs, through `thin_link/late_rounds.py`. The *anchor* is the common model, and a
-*delta* is a worker's change of it. A delta *counts* if it is part of its round's mean; otherwise it is *left out*.
+``thin_link`` and ``auto`` use it in elastic runs, through `thin_link/late_rounds.py`. A delta *counts* if it is part of its
+round's mean; otherwise it is *left out*.
 
-Each worker has two counters. Its *steps* are the steps of its training loop. The *ticks* are the steps of the strategy's
+Each worker has two counters. One has the steps of its training loop. The other has the *ticks*: the steps of the strategy's
 timetable, which are the same for all workers. A tick follows each step, unless the tick needs a mean that is late. Three rules
 follow from the two counters:
 
@@ -12,8 +12,7 @@ follow from the two counters:
 - A worker whose long delta is left out of a round stays *apart*: its model does not follow the anchor. The others learn much the
   same meanwhile, so the two models are averaged when the worker is back. A short delta is kept on top of the anchor.
 
-A *row* is a worker of this process. Only the training loop's thread uses this module. `docs/contributors/late_rounds.md` has the
-measurements.
+Only the training loop's thread uses this module. `docs/contributors/late_rounds.md` has the measurements.
 """
 
 from collections.abc import Sequence

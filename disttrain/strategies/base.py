@@ -2,7 +2,8 @@
 
 A strategy works on flat parameter vectors ``[L, d]``. ``L`` workers live in this process: one under torchrun, and all in the
 simulator. A strategy reaches the other workers only through its :class:`~disttrain.worlds.World`. It knows neither DDP nor
-processes: the *driver*, in `driver/`, calls it from a real training loop.
+processes: the *driver*, in `driver/`, calls it from a real training loop. The driver's object for one model is called
+``attached``.
 
 The base class communicates nothing, and is the strategy ``local``.
 """
@@ -34,8 +35,8 @@ class Strategy:
 
     Threads: every method runs in the training loop's thread, except ``reduce`` and the jobs that the strategy passes to
     ``lane.start``. A lane runs its jobs in order on a background thread, or at once in the caller's thread in the simulator and
-    over nccl. Strategies have no locks. Instead, a job's arguments are *lent*: nobody writes to them until the loop has taken the
-    job's result. All workers must start the same exchanges in the same order, and so must all processes of a sharded worker.
+    over nccl. Strategies have no locks. Instead, nobody writes to a job's arguments until the loop has taken the job's result.
+    All workers must start the same exchanges in the same order, and so must all processes of a sharded worker.
 
     Args:
         config: the :class:`StrategyConfig` that has built this strategy, if any.

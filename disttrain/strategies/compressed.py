@@ -3,12 +3,12 @@
 All workers apply the same mean to the same optimizer, so the recipe is DDP's. `compression/` has the compressors and the rules.
 
 The driver passes a step's gradients to ``reduce``, some parameters at a time. A ``GroupedMean`` joins them to a few messages:
-a *group*, usually a host, averages them first, and each process sends a part (`in_groups.py`). A ``CompressedMean`` sends each
-parameter by itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``.
-The step's new error feedback is *committed* only if all gradients were finite.
+each host averages them first, and each of its processes sends a part (`in_groups.py`). A ``CompressedMean`` sends each parameter
+by itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``. The step's new error
+feedback is committed only if all gradients were finite.
 
-An exchange may have *two phases*: each sender is the *server* that averages one slice for all, and compresses that mean again.
-What this second compression leaves out is the *server error*. Checkpoints call the methods under "states": see `roles.py`.
+Among many senders, an exchange has two phases, and also compresses the mean: see `compression/reducers.py`. Checkpoints call the
+methods under "states": see `roles.py`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -307,7 +307,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         super().rearrange(saved)
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
-        """Takes over the error feedback of other workers. States that are cheap to lose, the *expendable* ones, begin anew."""
+        """Takes over the error feedback of other workers. States that are cheap to lose, the expendable ones, begin anew."""
         report_lost_errors(saved[0])
         for name, state in self.local.items():
             if is_expendable(name):

@@ -3,8 +3,8 @@
 The optimizer steps with the mean of the previous step's gradients, while this step's are on their way. That is the full overlap
 of "CO2: Efficient Distributed Training with Full Communication-Computation Overlap" (arXiv 2401.16265), in every step.
 
-A gradient at the common model would lack the mean in flight, which ruins AdamW. So each worker takes its gradient after a *trial
-step*, its own guess of that mean's update: see `optim/trial_steps.py`. The driver adds the trial step before a forward pass, and
+A gradient at the common model would lack the mean in flight, which ruins AdamW. So each worker takes its gradient after a trial
+step, its own guess of that mean's update: see `optim/trial_steps.py`. The driver adds the trial step before a forward pass, and
 takes it back before the optimizer's step. Between steps, the model is the common one.
 
 The first steps wait for their means, because Adam's first updates are large and hard to guess. The last of these means is used
@@ -37,7 +37,7 @@ from disttrain.strategies.roles import (
 from disttrain.worlds.world import InFlight, Lane, World
 
 PORTIONS = 48
-"""A *paced* exchange, which the driver starts job by job during the next step, has about so many jobs."""
+"""A paced exchange, which the driver starts job by job during the next step, has about so many jobs."""
 LEAST_ENTRIES = 2**22
 """The minimum size of a portion, because each one costs kernel launches."""
 PORTIONS_OF_ONE_JOB = 8

@@ -1,7 +1,7 @@
 """The base of ``ddp_cast`` and ``compressed``, which can send gradients once for each host instead of once for each worker.
 
 A *group* is a run of consecutive workers, usually those of one host. It first averages its gradients exactly, over its fast link.
-Each member then *owns* a part of that mean, and averages it with the same part's owners in the other groups.
+Each member then averages one part of that mean with the members that have its local rank in the other groups.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,6 +1,6 @@
 """Holds a strategy's exchanges from their start until their results are due, also across a checkpoint.
 
-An exchange runs in the background, and is *in flight* until the training loop takes its result. ``InFlight`` is its future.
+An exchange runs in the background, and is in flight until the training loop takes its result. ``InFlight`` is its future.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,10 +15,10 @@ from disttrain.worlds.world import InFlight, World
 class Pending:
     """Holds exchanges in flight, each in a slot of its own, until their results are due.
 
-    A *slot* is a number that the strategy chooses, such as a fragment's. It holds one exchange at a time.
+    A ``slot`` is a number that the strategy chooses, such as a fragment's. It holds one exchange at a time.
 
     A checkpoint cannot hold an exchange in flight. So :meth:`settle` waits for the exchanges, and keeps their results in
-    :attr:`state`, in host memory. Their slots are then *settled*, until :meth:`take` returns the results from there.
+    :attr:`state`, in host memory. Their slots are then settled, until :meth:`take` returns the results from there.
 
     Only the training loop's thread uses this class, and ``land`` runs there too.
 

@@ -40,7 +40,7 @@ def restore_states(
 ) -> States:
     """Copies the ``saved`` states into the strategy's. If they do not fit, it raises a UserError, and changes nothing.
 
-    A state that is cheap to lose (*expendable*) becomes zero if it is missing or does not fit. Returns what was copied.
+    A state that is cheap to lose (expendable) becomes zero if it is missing or does not fit. Returns what was copied.
 
     Args:
         live: returns the tensors to restore; by default, all of the strategy's.

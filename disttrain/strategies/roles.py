@@ -233,7 +233,7 @@ class HasStatesByParameter(ABC):
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
         """Returns the states that grow with the model, as ``[1, entries]`` by their kind and by each parameter's name.
 
-        They are restored by copying into them, and passing them to :meth:`take_states`. The *server errors* then go to
+        They are restored by copying into them, and passing them to :meth:`take_states`. The server errors then go to
         :meth:`take_server_errors`. They are what a host has lost in compressing its slice of the mean, under
         ``reducer=two_phase``.
         """

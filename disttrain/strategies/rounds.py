@@ -1,7 +1,9 @@
 """The base class of local updates and gossip. It counts the steps, and puts the workers into groups.
 
-A *round* is ``period`` optimizer steps, after which workers start an exchange. That runs on a *lane*, a background channel that
-keeps its order, and is *in flight* until the training loop takes its result.
+A *round* is ``period`` optimizer steps, after which workers start an exchange. That runs on a lane, until the training loop takes
+its result. The *anchor* is the model that all workers have in common, and a worker's *delta* is its change of that model in a
+round: DiLoCo's pseudo-gradient. The mean delta *lands* when it is applied, maybe steps later. A *fragment* is a part of the model
+with rounds of its own.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,8 +24,8 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     Losses and stop requests are averaged in the background, on a lane of their own.
 
-    A *group* is a run of consecutive workers that average their gradients in every step. :meth:`begin` runs again when more
-    parameters are trained, or a checkpoint has other groups. Only its first call chooses the groups' size.
+    :meth:`begin` runs again when more parameters are trained, or a checkpoint has other groups. Only its first call chooses the
+    groups' size.
 
     Attributes:
         groups: the world of the groups, each of which trains as one worker; None if every worker trains alone. If the config

@@ -1,6 +1,6 @@
 """Code that the integrations of transformers and of Lightning share: evaluating, saving, resuming and logging.
 
-Between two rounds, workers have different weights. So while a Trainer evaluates or saves, the module holds the *common model*,
+Between two rounds, workers have different weights. So while a Trainer evaluates or saves, the module holds the common model,
 which all workers share. Metrics are written as ``disttrain train`` writes its own, so that ``disttrain report`` reads both.
 """
 

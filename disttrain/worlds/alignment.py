@@ -1,4 +1,4 @@
-"""Aligns the rows of nccl's messages. A *row* is what one rank sends to another.
+"""Aligns the rows of nccl's messages. A row is what one rank sends to another.
 
 nccl copies 16 bytes at a time only if a row begins at a multiple of 16, and otherwise entry by entry (``reduceCopy`` in its
 ``common_kernel.h``). For payloads of bytes, that is several times slower.

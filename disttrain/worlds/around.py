@@ -1,6 +1,6 @@
 """The base class of worlds that wrap another world and override some of its behaviour.
 
-A *world* is a group of workers with collectives: see `world.py`. The subclasses are in `sharded_world.py` and `update_world.py`.
+The subclasses are in `sharded_world.py` and `update_world.py`.
 """
 
 from collections.abc import Callable, Sequence

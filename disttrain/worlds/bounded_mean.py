@@ -5,7 +5,7 @@ part of all models, and clamps that part's mean to their range. That sends as mu
 equal parts.
 
 :func:`bounded_mean` and :func:`guarded_mean` are blocking collectives, which all workers must call.
-L counts the workers of this process. In an *elastic* run, workers come and go, and *guards* leave out models that look broken.
+L counts the workers of this process.
 """
 
 from torch import Tensor

@@ -1,7 +1,7 @@
-"""Measures how much of a worker's waiting is due to *coding* (compressing and decompressing), and not to the network.
+"""Measures how much of a worker's waiting is due to compressing and decompressing, and not to the network.
 
-A *lane* runs *jobs* in the background, which code and send messages. Coding time is the time in which a job runs while no message
-is under way. `torch_world.py` records both kinds of intervals, and `traffic.py` compares each wait with them.
+A lane's jobs compress and send messages. Compressing is the time in which a job runs while no message is under way.
+`torch_world.py` records both kinds of intervals, and `traffic.py` compares each wait with them.
 """
 
 import time

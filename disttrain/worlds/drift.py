@@ -7,8 +7,8 @@ Anything more than that is a fault of the loop or the model, such as a write tha
 says which of the two it is, and names the parameter.
 
 Every 100 steps, the workers compare a hash of a sample of each parameter. That adds little, since they synchronize every step.
-Equal replicas send nothing else, and are never written to. `driver/model_state/whole.py` makes the calls. A tensor's *length*
-is its Euclidean norm.
+Equal replicas send nothing else, and are never written to. `driver/model_state/whole.py` makes the calls. A tensor's length is
+its Euclidean norm.
 """
 
 import math
@@ -71,8 +71,8 @@ class Difference(NamedTuple):
 class Drift:
     """Watches the replicas of a world, of which this process has one. All workers make the same calls.
 
-    The methods get the *weights*: the parameters' own memory, or one flat vector with all of them. The tolerance follows the
-    dtype that most entries of the ``parameters`` have. If they come without names, the flat vector is compared as one parameter.
+    The methods get the weights: the parameters' own memory, or one flat vector with all of them. The tolerance follows the dtype
+    that most entries of the ``parameters`` have. If they come without names, the flat vector is compared as one parameter.
     """
 
     def __init__(self, world: World, parameters: Iterable[Tensor] | Mapping[str, Tensor] = ()) -> None:
@@ -94,7 +94,7 @@ class Drift:
     def check(self, steps: int, weights: Sequence[Tensor], state: Iterable[Tensor], optimizer: Optimizer | None = None) -> None:
         """Gives all workers the ``weights`` and the ``state`` of worker 0, if the parameters have drifted.
 
-        An ``optimizer`` may let one worker of each host update a matrix, as its *owner*. Only owners have that matrix's state, so
+        An ``optimizer`` may let one worker of each host update a matrix, as its owner. Only owners have that matrix's state, so
         they get it from its owner in worker 0's host.
         """
         named = self._named or {"weights": weights[0]}
@@ -233,7 +233,7 @@ def _name_of_the_cpu() -> str:
 
 
 def _with_owners(optimizer: Optimizer | None) -> list[Any]:
-    """Returns the optimizer, or those of its members, in which only some workers (the *owners*) update each matrix."""
+    """Returns the optimizer, or those of its members, in which only some workers (the owners) update each matrix."""
     return [member for member in _members_of(optimizer) if hasattr(member, "make_owners_equal") and member.owners]
 
 

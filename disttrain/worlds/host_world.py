@@ -5,9 +5,7 @@ of what the host exchanges after a round, to the workers that have the same part
 messages take gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are joined
 inside the host by nccl, and therefore in the loop's thread.
 
-Any group of consecutive workers may stand for a host. A worker's *local rank* is its rank in that group. A ``World`` is like a
-process group, and a *lane* is a separate channel among some of its workers: *inside* a host, or *across* the hosts at one local
-rank.
+Any group of consecutive workers may stand for a host. Its lanes run inside a host, or across the hosts at one local rank.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,7 @@
 """Says which workers share a host, and how many bytes of a collective leave that host. Those cross the slow link.
 
-A worker counts for its whole host, by the collective's formula, so the count needs no message. Every ``World`` has its ``hosts``,
-and so has every *lane*, which is a separate channel among some or all of the workers.
+A worker counts for its whole host, by the collective's formula, so the count needs no message. Every ``World`` and every ``Lane``
+has its ``hosts``.
 """
 
 from collections.abc import Hashable, Iterable, Sequence

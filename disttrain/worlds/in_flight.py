@@ -1,7 +1,7 @@
-"""Runs one *job*, a function that communicates in the background, and hands its result to whoever has started it.
+"""Runs one job of a lane in the background, and hands its result to whoever has started it.
 
-``Lane.start`` of `world.py` returns an :class:`InFlight`. A job's arguments are *lent*: nobody writes to them until its result is
-taken. Waiting for that result is *exposed* if training stands still meanwhile, and is then counted in the worker's ``Traffic``.
+``Lane.start`` of `world.py` returns an :class:`InFlight`. Nobody writes to a job's arguments until its result is taken. If
+training stands still for that result, the wait is counted in the worker's ``Traffic``.
 """
 
 import threading

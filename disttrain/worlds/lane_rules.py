@@ -1,7 +1,7 @@
-"""Debug checks for *jobs*, the functions that a lane runs in the background while training goes on. See `world.py`.
+"""Debug checks that a lane's jobs obey the rules of `world.py`.
 
-A job's arguments are *lent*: nobody may write to them until its result is taken. And the result must share no memory with a
-tensor that is still in use. Breaking either rule is a data race, which these checks turn into an error.
+Nobody may write to a job's arguments until its result is taken, and that result must share no memory with a tensor that is still
+in use. Breaking either rule is a data race, which these checks turn into an error.
 """
 
 import time

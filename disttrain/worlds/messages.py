@@ -6,9 +6,8 @@
 A ``Message`` has all that a world needs to weigh, guard, relay or average an update. A ``Result`` has the mean or the gathered
 rows, and says who has contributed. *Work* is a worker's weight in a mean: the samples or tokens behind its update.
 
-A *row* is one worker's encoded update, of length b. L counts the workers in this process, and n the contributors. Two terms
-concern only *elastic* runs, whose workers may come and go. *Guards* leave out updates that are not finite, or far too large. A
-*coordinator* is a member that averages the updates for all others.
+A row has one worker's encoded update, of length b. L counts the workers in this process, and n the contributors. In an elastic
+run, *guards* leave out updates that are not finite, or far too large. A coordinator may average the updates for all others.
 """
 
 from collections.abc import Callable, Sequence

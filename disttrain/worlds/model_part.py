@@ -1,8 +1,7 @@
 """Lets a strategy compute with its worker's whole model, although under sharding its vector has only a part of that.
 
-A strategy sees the parameters as one flat *vector*. A ``Layout`` gives each parameter's place in it, and a ``Fragment`` is a
-group of parameters that is exchanged together. Under FSDP, a *worker* consists of several processes. So a strategy asks
-``world.part`` for whatever concerns the whole model, such as a norm. Without sharding, most answers are trivial.
+Under FSDP, a process has only some of its worker's parameters. So a strategy asks ``world.part`` for whatever concerns the whole
+model, such as a norm. Without sharding, most answers are trivial.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,14 +1,13 @@
 """The lanes on which each process of a host exchanges its own part of a vector with that part's owners on the other hosts.
 
     inside   [0, 1] [2, 3] [4, 5]     fast links inside a group of workers, usually those of a host
-    across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same *local rank* in their groups
+    across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same local rank in their groups
 
 Between GPUs, nccl carries all gradients. Workers with whole models get their parts by a reduce-scatter, and all-gather the
 results. In a sharded host, FSDP has made the parts already. `host_world.py` uses such lanes for rounds.
 
-A *lane* is a separate channel among some workers, like a process group. ``L`` is the number of workers in this process: one in a
-real run, and all in a simulation. ``lane.rows`` lists those of them that are its members, so it is empty for the lanes of other
-processes. A part's *owners* are the processes that send it, one in each group. In shapes, b and c are lengths of parts.
+``L`` is the number of workers in this process: one in a real run, and all in a simulation. ``lane.rows`` lists those of them that
+are its members, so it is empty for the lanes of other processes. In shapes, b and c are lengths of parts.
 """
 
 from collections.abc import Mapping, Sequence

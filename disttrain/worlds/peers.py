@@ -1,8 +1,7 @@
 """The transport of gossip: fetches the models of a worker's peers, among fixed workers or in an elastic run.
 
-In an *elastic* run, workers come and go. Each uploads its model, and downloads its peers'. *Guards* leave out models that look
-broken. The remaining *contributors* form a topology of their own number, so the graph is always as well connected. A worker's
-*index* is its index among them.
+In an elastic run, each worker uploads its model, and downloads its peers'. Each round's contributors form a topology of their own
+number, so the graph is always as well connected. A worker's ``index`` counts among them.
 
 In shapes, L counts the workers of this process, k a worker's peers, d the model's entries, and b those of a message.
 """

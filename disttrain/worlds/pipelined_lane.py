@@ -1,7 +1,7 @@
 """A lane that pipelines its jobs: one may send its message while earlier ones still wait for their answers.
 
-A *lane* is a channel that runs *jobs*, functions that exchange messages, in the background. An ordinary lane runs one at a time.
-Here several can be in flight at once, so their latencies overlap. Runs through a hub use this, and so does `sharded_world.py`.
+An ordinary lane runs one job at a time. Here several can be in flight at once, so their latencies overlap. Runs through a hub use
+this, and so does `sharded_world.py`.
 """
 
 import threading

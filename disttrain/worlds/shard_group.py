@@ -1,7 +1,7 @@
 """Collectives among the processes of one worker. Rank 0 is the *leader*, and the others are *followers*.
 
-A *worker*, also called a *shard group*, trains one replica of the model. It has several processes if FSDP shards that replica.
-Other code reaches them as ``world.shard_group``.
+A worker has several processes if FSDP shards its replica of the model. They are its *shard group*. Other code reaches them as
+``world.shard_group``.
 
 All processes run the same code. The leader alone evaluates whatever depends on a clock, a file or the hub, and broadcasts the
 result. So all take the same branch.

@@ -1,18 +1,15 @@
-"""Lets the several processes of an FSDP worker (a *shard group*) act as one rank towards the other workers.
+"""Lets the processes of a shard group act as one rank towards the other workers.
 
-A *world* is a strategy's process group, whose ranks are workers. A *lane* is a world with a background thread, and a *job* is a
-function that runs there. Each of the shard group's processes runs the strategy on the parameters that it owns, with a
-``ShardedWorld``.
+Each of the shard group's processes runs the strategy on the parameters that it owns, with a ``ShardedWorld``.
 
-Only the *leader*, the worker's rank 0, is connected to the other workers. The *followers* communicate through it:
+Only the leader, the worker's rank 0, is connected to the other workers. The followers communicate through it:
 
-- For an *update* of the model, the leader gathers all processes' parts, joins them into the message of a whole model, exchanges
+- For an update of the model, the leader gathers all processes' parts, joins them into the message of a whole model, exchanges
   that, and scatters the result. So no payload shows how a worker is sharded.
-- For any other exchange, the leader sends its own *row*, the tensor ``[1, b]`` that a worker contributes. It broadcasts the
-  result to the followers.
+- For any other exchange, the leader sends its own row ``[1, b]``. It broadcasts the result to the followers.
 
 That relay is slow: it passes the leader's memory and one connection. So among fixed hosts of equal size, gradients and updates go
-around it. Each process sends its own part to its *peers*, the processes with its local rank in the other hosts.
+around it. Each process sends its own part to its peers, the processes with its local rank in the other hosts.
 
 All processes of a worker must make the same calls, and start the same jobs, in the same order.
 

@@ -1,7 +1,7 @@
 """Gathers DTensors onto single processes that need them whole, and scatters them back.
 
 torch's ``full_tensor`` gathers one tensor onto all processes. Here many tensors, each with its own owner, share one all-to-all.
-A tensor's *owner* is the process that gets it whole: for example, to run a matrix optimizer on it. The functions at the end are
+A tensor's owner is the process that gets it whole: for example, to run a matrix optimizer on it. The functions at the end are
 small helpers for code that may meet DTensors.
 """
 

@@ -1,7 +1,5 @@
 """CUDA streams for lanes: a lane's kernels overlap with training's, and neither side makes the host wait for the other.
 
-A *lane* runs *jobs*, functions that compress and exchange tensors, in the background: see `world.py`.
-
 On the GPU, a job's kernels wait until its arguments are computed, and the kernels that read its result wait until the job is
 done. ``record_stream`` keeps the caching allocator from reusing memory that the other stream still needs.
 

@@ -1,7 +1,6 @@
 """A simulated world in one process: N workers are the rows of tensors ``[N, ...]``. Nothing is sent, but bytes are counted.
 
-Each collective of `world.py` is a plain tensor operation here. ``L`` is the number of workers in this process. A *lane* is a
-channel among some workers, whose *jobs* a real run would execute in the background.
+Each collective of `world.py` is a plain tensor operation here. ``L`` is the number of workers in this process.
 """
 
 from collections.abc import Callable, Iterator, Sequence

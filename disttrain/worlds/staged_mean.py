@@ -4,8 +4,8 @@ In the first stage, every four workers average their models. They are then a *pa
 stand for it. In the next stage, every four parties average theirs, and so on. In the last stage all workers download the same
 rows, so all get the same bits. A party is left out only if all of its workers are lost.
 
-`peers.py` calls it to merge the models of gossip. Workers may come and go, so only a round's result names its *contributors*. A
-worker's *index* is its index among them, or None if it was left out.
+`peers.py` calls it to merge the models of gossip. Workers may come and go, so only a round's result names its contributors. A
+worker's ``index`` counts among them, and is None if it was left out.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,6 @@
 """A world with one process for each worker, connected by a ``torch.distributed`` process group (gloo or nccl).
 
-It implements the interface of `world.py`. The *primitives* are the collectives, whose tensors have a leading axis of 1 here. A
-*lane* is a separate channel that runs *jobs* in the background. Time is *exposed* if training waits for the network in it.
+It implements the interface of `world.py`. The collectives' tensors have a leading axis of 1 here.
 
 gloo and nccl match the messages of a group by the order in which they are issued. Over gloo, each lane has its own group, and one
 thread that keeps the order of submission. Over nccl, all lanes send in the training loop's order, so they can share groups.

@@ -1,12 +1,12 @@
 """Lets a user's strategy that only calls ``world.mean`` work in elastic runs and under FSDP.
 
-If a strategy's config sets ``runs_anywhere``, `strategies/anywhere.py` wraps its *world* (its process group) in an
-``UpdateWorld``. That turns each ``mean`` into an ``exchange_update``, and refuses all other collectives.
+If a strategy's config sets ``runs_anywhere``, `strategies/anywhere.py` wraps its world in an ``UpdateWorld``. That turns each
+``mean`` into an ``exchange_update``, and refuses all other collectives.
 
-A plain mean is an all-reduce of any tensor. An *update* is known to be laid out like the strategy's flat parameter vector ``x``,
+A plain mean is an all-reduce of any tensor. An update is known to be laid out like the strategy's flat parameter vector ``x``,
 and has a header that describes it. The layout lets an FSDP worker join its processes' shards into one message. The header lets
-the *guards* of an elastic run leave out a vector that is not finite, or far too large. The result also has an *attendance*,
-which says whose vectors have counted. The strategy sees none of this: it gets only the mean.
+the guards of an elastic run leave out a vector that is not finite, or far too large. The result also has an ``Attendance``, which
+says whose vectors have counted. The strategy sees none of this: it gets only the mean.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,6 +1,6 @@
 """The reasons for which a worker of an elastic run waits. A wait without a reason counts as a wait for the network.
 
-In an *elastic* run, workers (*sites*) may join and leave. `traffic.py` adds up the seconds of each cause, for the run's summary.
+`traffic.py` adds up the seconds of each cause, for the run's summary.
 """
 
 from enum import StrEnum

@@ -1,11 +1,11 @@
-"""Weighted means, in which each worker counts by its *work*: the samples or tokens behind its vector.
+"""Weighted means, in which each worker counts by its work: the samples or tokens behind its vector.
 
 A worker's weight is w = its work ÷ the work of all. No worker knows its weight before it has the others' work. There are two
 ways:
 
-- The work *piggybacks* on a message that is gathered, and the receivers weigh. That adds 8 bytes and no message. An elastic run
+- The work piggybacks on a message that is gathered, and the receivers weigh. That adds 8 bytes and no message. An elastic run
   must do this, because it learns only from the gather who has contributed.
-- The work is gathered first, and each worker *scales* its vector by n·w. The plain mean of these vectors is the weighted one.
+- The work is gathered first, and each worker scales its vector by n·w. The plain mean of these vectors is the weighted one.
 
 Weights are quotients of exactly rounded sums, so they are bitwise equal on all hosts. Equal work gives the plain mean's bits.
 In shapes, ``n`` is the number of senders, and ``L`` that of the workers in this process.

@@ -1,17 +1,17 @@
 """The interface through which an algorithm communicates: ``World``, its background channels (``Lane``), and ``InFlight``.
 
-A *world* is a group of workers with collectives, like a process group. A *worker* trains one replica of the model. Under FSDP it
-is *sharded* over several processes, of which the first is the *leader*. In an *elastic* run, workers may join and leave.
+A ``World`` is a group of workers with collectives, like a process group. A *lane* is a subgroup with a queue of its own: it runs
+functions that communicate, its jobs, in order and in the background.
 
 A tensor's leading axis has the ``L`` workers that live in this process: one under torchrun, all of them in a simulator. A result
-that is equal for all workers has a leading axis of 1, which broadcasts against ``[L, ...]``. A *row* is one worker's entry on
-that axis, and b or d is its length. An *update* is a row that changes the model, such as a delta: see `messages.py`.
+that is equal for all workers has a leading axis of 1, which broadcasts against ``[L, ...]``. Each worker has one row on that
+axis, of length b or d. `messages.py` describes rows that change the model, such as deltas.
 
 Write an algorithm as ordinary blocking code. To run it while training goes on, start it as a job on a lane. Jobs obey two rules,
 so that simulated workers and separate processes give equal results:
 
-- a job's arguments are *lent* until its result is taken: nobody writes to them;
-- its result is *fresh*: it shares no memory with a tensor that is still in use, because it may be read while later jobs run.
+- nobody writes to a job's arguments until its result is taken;
+- its result shares no memory with a tensor that is still in use, because it may be read while later jobs run.
 
 Threads: the training thread calls a world's primitives (``mean``, ``gather`` and so on) and starts jobs. So does DDP's
 communication hook during backward. A job runs in a thread of its lane, and calls the primitives of that lane.

@@ -1,4 +1,4 @@
-"""Reaches the collectives that DeepSpeed makes itself. All of them pass one object, its *backend*."""
+"""Reaches the collectives that DeepSpeed makes itself. All of them pass one object, its backend."""
 
 from collections.abc import Callable
 from contextlib import ExitStack

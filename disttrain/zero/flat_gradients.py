@@ -3,7 +3,7 @@
 DeepSpeed's buckets have few owners, so sending one at a time would use the link in one direction. Instead, we take each gradient
 before DeepSpeed's buckets get it, and add it inside the host. At the end of a step's last pass, all owners' sums travel at once.
 
-At the end of every pass, the own partition's gradients are *replayed*: they go through DeepSpeed's buckets after all, without a
+At the end of every pass, the own partition's gradients are replayed: they go through DeepSpeed's buckets after all, without a
 collective. So accumulating, offloading and the norm stay DeepSpeed's.
 """
 

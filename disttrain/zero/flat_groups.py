@@ -1,6 +1,6 @@
 """The layout of ZeRO-1 and 2. The parameters of one of the optimizer's groups are views of a flat vector, a *flat group*.
 
-Each of the N processes owns an equal range of that vector, its *partition*. So the vector is a buffer ``[N, width]``, whose rows
+Each of the N processes owns an equal range of that vector, its partition. So the vector is a buffer ``[N, width]``, whose rows
 have different parameters. As in any full shard, a process handles the H rows of the processes with its own local rank.
 """
 

@@ -1,7 +1,7 @@
 """Replaces the all-gather after a step of ZeRO-1 and 2. Every process has the whole model, so the model itself is the copy.
 
 Each owner sends the difference between its new partition and the model. All add it, the owner too, so all compute with one model.
-Only the optimizer's master weights are exact then. Before the model is saved, it is *settled*: it gets these exactly.
+Only the optimizer's master weights are exact then. Before the model is saved, it is settled: it gets these exactly.
 
 Differences never repair unequal models. So a parameter that anything else has written travels exactly after the next step.
 """

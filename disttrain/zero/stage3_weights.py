@@ -4,7 +4,7 @@ The copy has fixed groups, which a forward pass brings up to date in their order
 DeepSpeed's buckets for prefetching would not do as groups: they differ after a resume or an evaluation, and so would the result.
 
 Passes gather by ``all_gather_coalesced``. Saving, ``GatheredParameters`` and the small parameters that DeepSpeed keeps whole, its
-*persistent* ones, go through ``all_gather``, which stays DeepSpeed's and exact.
+persistent ones, go through ``all_gather``, which stays DeepSpeed's and exact.
 
 On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that a module waits only for its own
 weights, we have two other streams: one refreshes groups, and one gathers. Gathered weights get their memory from the computing

@@ -1,7 +1,6 @@
 """The commands for the store of an elastic run: ``hub``, ``new-run``, ``continue-run``, ``list-runs`` and ``remove-run``.
 
-A *store* is the hub server, S3 bucket or folder through which sites exchange. A *join line* is the text with a run's address and
-secret. The functions' docstrings are the commands' help, and `docs/commands.md` is generated from them.
+The functions' docstrings are the commands' help, and `docs/commands.md` is generated from them.
 """
 
 from pathlib import Path

@@ -1,8 +1,8 @@
 """The mathematics of ``row_column``, as functions of bands ``[count, height, columns]``.
 
-A *band* is a group of a matrix's rows that share their column scales. ``count`` is the number of bands, and a row's *centre* is
-the point among its integers that stands for zero. `compressor.py` explains the method, `geometry.py` the payload, and
-`in_torch.py` is the caller.
+The rows of a band (`geometry.py`) share their column scales. ``count`` is the number of bands, and a row's *centre* is the point
+among its integers that stands for zero. `compressor.py` explains the method, `geometry.py` the payload, and `in_torch.py` is the
+caller.
 
 The functions have no branch on a tensor's values, so the host never waits for a GPU.
 

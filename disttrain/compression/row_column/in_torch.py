@@ -1,7 +1,6 @@
 """Codes and decodes whole vectors by the functions of `bands.py`, on any device. `compressor.py` calls this.
 
-A *band* is a group of a matrix's rows (`geometry.py`). A *chunk* is the bands that are computed at a time, which limits the
-temporaries. An entry decodes to its *level* times its row's scale. In shapes, n counts the senders.
+Bands (`geometry.py`) are computed a chunk at a time, which limits the temporaries. In shapes, n counts the senders.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """The functions of `bands.py` for tiles, as three Triton kernels. `launches.py` imports this file when it first needs one.
 
-A kernel works on a *block* of rows at a time, as ``[8, rows, width / 8]``: the first axis counts the eighths of a row.
-Entries that share a byte then belong to one thread, and a row to one warp.
+A kernel works on a block of rows at a time, as ``[8, rows, width / 8]``: the first axis counts the eighths of a row. Entries that
+share a byte then belong to one thread, and a row to one warp.
 
 Tensors arrive as addresses, and 0 stands for one that is absent. Vectors have a ``stride`` in bytes. With a ``table`` of
 `scattered.py`, the address is that of a list of the tensors' addresses. No address needs more alignment than its dtype's.

@@ -3,8 +3,8 @@
 That is ``quantized`` in four bits, for a worker without a group or for FSDP's shards. A message is encoded straight from the
 gradients, and the mean is decoded straight into them. The result has the bits that the general way of `grouped_mean.py` gives.
 
-With few workers, each gathers all payloads. With more, each is the *server* of one slice of the message: it averages the
-workers' payloads of that slice, and all gather these means, compressed again.
+With few workers, each gathers all payloads. With more, each averages the workers' payloads of one slice of the message, and all
+gather these means, compressed again.
 """
 
 from collections.abc import Mapping, Sequence

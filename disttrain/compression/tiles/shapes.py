@@ -1,8 +1,8 @@
 """Chooses the shape of a message's tiles, and the order of their rows.
 
-A matrix is read in *chunks* of as many consecutive entries as a tile is wide. Chunks that lie below each other form a *strip*,
-and a strip is cut into tiles. What is left at the strips' ends is joined to further tiles, so nothing but a message's end is
-padded. Where a chunk spans several rows of the matrix, or a tile several strips, these have to share their scales.
+A matrix is read in chunks of as many consecutive entries as a tile is wide. Chunks that lie below each other form a *strip*, and
+a strip is cut into tiles. What is left at the strips' ends is joined to further tiles, so nothing but a message's end is padded.
+Where a chunk spans several rows of the matrix, or a tile several strips, these have to share their scales.
 """
 
 from collections import Counter

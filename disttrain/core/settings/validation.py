@@ -1,6 +1,6 @@
 """Validates settings as a config class. All mistakes are reported together, each with its path.
 
-A *component* is a section whose ``name`` chooses a class, such as ``optimizer``. A *notice* is a message for the user.
+A *component* is a section whose ``name`` chooses a class, such as ``optimizer``.
 """
 
 import json

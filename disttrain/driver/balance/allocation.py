@@ -1,12 +1,12 @@
 """The table of work: how many samples each worker trains on in each step. A worker with 0 samples skips the step.
 
-Every worker has a *slot* of ``batch_size / workers`` samples in each step, which `tasks/data/order.py` fills. With equal
-*shares*, each trains on its own slot. Otherwise the slots are concatenated, and split by the shares. So a step has the same
-samples whatever the shares are.
+Every worker has a *slot* of ``batch_size / workers`` samples in each step, which `tasks/data/order.py` fills. With equal shares,
+each trains on its own slot. Otherwise the slots are concatenated, and split by the shares. So a step has the same samples
+whatever the shares are.
 
-The run's steps are those of the fastest worker. The *pace* has a *count* for each worker: with ``[3, 1]``, worker 1 trains in a
-third of the steps. In the other steps, only its strategy and its schedule go on. The idea is DyLU's ("Asynchronous Local-SGD
-Training for Language Modeling", arXiv 2401.09135), but rounds stay synchronous.
+The run's steps are those of the fastest worker. The pace has a count for each worker: with ``[3, 1]``, worker 1 trains in a third
+of the steps. In the other steps, only its strategy and its schedule go on. The idea is DyLU's ("Asynchronous Local-SGD Training
+for Language Modeling", arXiv 2401.09135), but rounds stay synchronous.
 
 Everything here is a function of integers, and serves real and simulated workers alike. `balancer.py` owns the table.
 """

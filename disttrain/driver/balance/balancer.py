@@ -1,12 +1,11 @@
 """Keeps workers of different speeds from waiting for each other.
 
-Each worker times *windows* of a few steps, and its timing of one window is an *effort*. All workers receive the same efforts
-after the same step (`driver/status.py`), and so change the table of work alike. If the loop takes its batches from the table,
-slower workers get smaller shares. They skip steps if the loop makes its own batches, or if even the smallest share takes them
-too long. Either way the strategy learns how much work is behind each step. A simulation only follows the table that it was given.
+Each worker times windows of a few steps, and its timing of one window is an *effort*. All workers receive the same efforts after
+the same step (`driver/status.py`), and so change the table of work alike. If the loop takes its batches from the table, slower
+workers get smaller shares. They skip steps if the loop makes its own batches, or if even the smallest share takes them too long.
+Either way the strategy learns how much work is behind each step. A simulation only follows the table that it was given.
 
-The *table of work* (`allocation.py`) has a *row* for each step. A worker's *share* is its number of samples in a step. The *pace*
-has a *count* for each worker: with ``[3, 1]``, worker 1 trains in a third of the steps.
+The table of work (`allocation.py`) has a row for each step.
 
 In each step, the loop may ask ``trains``, and the driver calls ``open_step`` and then ``prepare``. After a window come
 ``take_effort`` and ``receive_efforts``, which calls ``decide`` if speeds have changed. Elastic runs have a subclass.

@@ -1,7 +1,6 @@
 """The messages in which the balancer reports what it has changed, or why it cannot. Times are in nanoseconds.
 
-A worker's *share* is its number of samples in a step. Its *count* is the number of steps out of ``FULL``, a thousand, in which it
-trains.
+A worker's ``count`` is the number of steps out of ``FULL``, a thousand, in which it trains.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,8 @@
 """Parses the settings ``shares`` and ``pace``, checks that they fit a run, and turns them into changes of the table of work.
 
-``shares=[3, 1]`` gives worker 0 three quarters of each batch. ``pace=[3, 1]`` lets worker 1 train in a third of the steps; these
-numbers are *counts*. Either setting may also be a list of *changes*: ``[[9, [24, 8]]]`` means ``[24, 8]`` from step 9 on. The
-table that `balancer.py` fills from them is in `allocation.py`.
+``shares=[3, 1]`` gives worker 0 three quarters of each batch. ``pace=[3, 1]`` lets worker 1 train in a third of the steps. Either
+setting may also be a list of changes: ``[[9, [24, 8]]]`` means ``[24, 8]`` from step 9 on. The table that `balancer.py` fills
+from them is in `allocation.py`.
 """
 
 from collections.abc import Mapping, Sequence

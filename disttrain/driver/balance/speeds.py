@@ -4,9 +4,8 @@ A worker times windows of a few steps, without its waiting for others. All worke
 reach the same verdict, shares and counts in the same step. Equal workers must stay equal on a busy machine, so a difference has
 to be large, or to last long. Only a worker that joins is judged by its first window: such a run depends on the clock anyway.
 
-`balancer.py` is the caller. An *effort* is one worker's timing of one window, in microseconds. Its *queued* time is the part in
-which other programs had the processor. A worker's *share* is its number of samples in a step, and its *count* is the number of
-steps out of ``FULL`` in which it trains.
+`balancer.py` is the caller. An ``Effort`` has its times in microseconds. Its queued time is the part in which other programs had
+the processor.
 """
 
 from collections.abc import Mapping
@@ -85,7 +84,7 @@ class SpeedEvidence:
     """Collects the workers' timings, and decides on their speeds. The verdict depends only on the efforts that it was given.
 
     At first all workers count as equal. Each window extends or shortens a worker's :class:`Streak` for each :class:`Rule`. Once a
-    streak proves its rule, the recent speeds are *adopted*: decisions rest on them until the next proof.
+    streak proves its rule, the recent speeds are adopted: decisions rest on them until the next proof.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """The route through DDP's communication hook, by which a strategy reduces gradients during backward.
 
-A *lane* is an ordered channel to the other workers, whose *jobs* overlap with backward. ``strategy.gradients`` is the lane of a
-strategy that exchanges gradients itself, for example to compress them. It is None if torch's plain all-reduce will do.
+``strategy.gradients`` is the lane of a strategy that exchanges gradients itself, for example to compress them. It is None if
+torch's plain all-reduce will do.
 
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """

@@ -59,8 +59,8 @@ class _Statistics:
 class BufferWatch:
     """Detects which ``buffers`` this worker changes. A buffer that has changed once stays in ``changed``.
 
-    ``buffers`` returns the present tensors by name, with None for one that is unset or needs no broadcast. A buffer's *kind* is
-    its dtype, shape and type of device.
+    ``buffers`` returns the present tensors by name, with None for one that is unset or needs no broadcast. A buffer's kind is its
+    dtype, shape and type of device.
     """
 
     def __init__(self, buffers: Buffers) -> None:

@@ -8,7 +8,7 @@ exact mean of the workers' own values. That mean lies between their values, and 
 This costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is
 sent.
 
-``in_vector.py`` calls :class:`Constraints` around each step. A *unit* is one parameter's place in the strategy's flat vector.
+``in_vector.py`` calls :class:`Constraints` around each step.
 """
 
 from collections.abc import Iterator, Sequence

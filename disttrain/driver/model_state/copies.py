@@ -5,7 +5,7 @@
 - Averages of the weights, and frozen parameters that the script updates (a teacher), follow one worker's parameters. They are
   averaged over the workers at the end.
 
-``in_vector.py`` is the main caller. The *vector* is the flat tensor of all trained parameters, and a *unit* one's place in it.
+``in_vector.py`` is the main caller.
 """
 
 import gc

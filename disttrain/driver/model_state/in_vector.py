@@ -1,14 +1,12 @@
 """The weights of a whole model under a strategy that needs them as one vector: rounds, the delay, ``auto``, or a user's own.
 
-The *vector* is the flat tensor ``[1, d]`` in which a strategy sees all trained parameters. :class:`WeightsInVector` keeps it
-consistent with a script that
+:class:`WeightsInVector` keeps that vector consistent with a script that
 
 - loads weights (``loading.py``, ``state_dicts.py``), copies them (``copies.py``) or clamps them (``constraints.py``);
 - trains more of them, after it has unfrozen a layer, or added an adapter or a parameter group;
-- ends on one worker before the others. A *roll call* (``driver/roll_call.py``) is a small exchange in which each worker says
-  whether it goes on, and which weights it has last loaded.
+- ends on one worker before the others. In the roll calls of ``driver/roll_call.py``, each worker says whether it goes on, and
+  which weights it has last loaded.
 
-A strategy is *replicated* if all workers have equal weights after every step. With *rounds*, they train apart between exchanges.
 Elastic runs have a subclass.
 """
 

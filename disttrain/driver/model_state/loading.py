@@ -4,7 +4,7 @@
 last one. In between they count as training progress, as clamping must: see ``constraints.py``.
 
 A strategy with rounds sends how far the weights have moved, and would take a load for such a move. So ``in_vector.py`` asks the
-classes here, and restarts the strategy after a load. The *vector* is the flat tensor of all trained parameters.
+classes here, and restarts the strategy after a load.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,7 +1,7 @@
 """The interface between the driver and a model's weights, which lie in place, in a strategy's vector, or in FSDP's shards.
 
-The *vector* ``strategy.x`` is the flat tensor ``[1, d]`` in which a strategy sees the trained parameters. A strategy that only
-averages gradients never reads it, and gets one without memory.
+A strategy sees the trained parameters as the flat vector ``strategy.x [1, d]``. A strategy that only averages gradients never
+reads it, and gets one without memory.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,6 +1,6 @@
 """ZeRO-1 inside a replica group: each member keeps and steps a part of the optimizer's state.
 
-A *replica group* is some workers that average their gradients in every step. In this file, the *members* are these workers.
+A *replica group* is some workers that average their gradients in every step. In this file, the members are these workers.
 
 "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models" (arXiv 1910.02054), stage 1, by torch's
 ``ZeroRedundancyOptimizer``, which assigns whole parameters to members. We replace the exchange after its step: it would broadcast

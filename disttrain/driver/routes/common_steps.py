@@ -1,9 +1,9 @@
 """Refuses a loop that leaves out a step on some workers only, as it may under a delay.
 
-Under a *delay*, gradients are averaged a step late, so the loop sees its worker's own gradient. If it decides by that whether to
-call ``optimizer.step()``, the workers count different steps, and would wait for each other for ever. So the workers gather one
-byte for each of the loop's *moves*, such as a step, and compare them. The gathers run on a *lane*, an ordered background channel.
-A step compares only the moves before it. Those arrive before the previous step's mean, so the comparison adds no waiting.
+Under the delay, the loop sees its worker's own gradient. If it decides by that whether to call ``optimizer.step()``, the workers
+count different steps, and would wait for each other for ever. So the workers gather one byte for each of the loop's *moves*, such
+as a step, and compare them. A step compares only the moves before it. Those arrive before the previous step's mean, so the
+comparison adds no waiting.
 
 The first steps of a run are not delayed: each waits for its own mean. A worker that has left such a step out may meanwhile wait
 in one of the script's own collectives, and send no further move. So during these steps, those collectives count as moves too.

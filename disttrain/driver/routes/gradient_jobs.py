@@ -1,7 +1,7 @@
 """Hands the gradients of a backward pass to a strategy as they appear, so that their exchange overlaps with backward.
 
-The hooks of DDP and FSDP add gradients here. Once there are enough, a *job* overwrites them by the workers' means. Jobs run in
-order on a *lane*, the strategy's channel to the other workers. A *unit* is one parameter's place in the strategy's flat vector.
+The hooks of DDP and FSDP add gradients here. Once there are enough, a job overwrites them by the workers' means. Jobs run in
+order on the strategy's lane.
 """
 
 from collections.abc import Sequence

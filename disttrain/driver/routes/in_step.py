@@ -1,7 +1,7 @@
 """The route that averages gradients inside ``optimizer.step()``, in the runs where backward does not.
 
 These are elastic runs, whose gradients go through a hub; sharded workers whose first process relays for the others; and runs with
-a *delay*, in which a step sends its own gradients, and gets the mean of the previous step's.
+the delay.
 
 Under FSDP, ``world.shard_group`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
 """

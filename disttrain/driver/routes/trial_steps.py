@@ -1,7 +1,7 @@
 """Lets a worker take its gradient after a trial step, if the mean of gradients comes a step late: see `strategies/delayed.py`.
 
-The *common* weights, which are equal on all workers, then lack the update of the mean that is still in flight. A *trial step* is
-this worker's guess of that update, from its own gradient.
+The common weights, which are equal on all workers, then lack the update of the mean that is still in flight. A trial step is this
+worker's guess of that update, from its own gradient.
 
 The weights have the trial step only from a step's first forward pass with gradients until ``optimizer.step()``. So whatever runs
 between steps or under ``no_grad``, such as an evaluation or a checkpoint, sees the common model.

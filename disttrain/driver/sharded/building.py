@@ -1,7 +1,7 @@
 """Builds a module and shards it by torch's ``fully_shard``, while no process holds more than about one block of it whole.
 
-A *block* is a layer that FSDP gathers as one, such as a transformer's. While the module is built, `paging.py` keeps its large
-tensors divided among the processes. Then each block in turn is made whole, and sharded.
+The blocks are the layers that FSDP gathers as one, such as a transformer's. While the module is built, `paging.py` keeps its
+large tensors divided among the processes. Then each block in turn is made whole, and sharded.
 """
 
 import gc

@@ -1,11 +1,10 @@
 """Saves and restores the state of a strategy such as ``auto`` in one process of a sharded model.
 
 Such a strategy makes rounds itself, on the whole parameters that this process owns. It leaves gradients to another strategy, its
-*delegate*, which works on this process's FSDP shards. The strategy's state includes the delegate's, under names with ``PREFIX``.
+delegate, which works on this process's FSDP shards. The strategy's state includes the delegate's, under names with ``PREFIX``.
 Each method here splits the names by that prefix, and lets the matching class handle each half.
 
-`attachment.py` is the caller. As in `state.py`, a *parameter state* is one parameter's part of a state, and *small* states are
-not divided.
+`attachment.py` is the caller. As in `state.py`, states are saved parameter by parameter, except for the small ones.
 """
 
 from torch import Tensor

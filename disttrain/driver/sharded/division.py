@@ -4,9 +4,7 @@ FSDP cuts every matrix into rows, while compression and the isotropic outer step
 whole parameters of every fragment, with about as many entries as FSDP gives it. A parameter that spans several fragments may have
 another shard owner in each.
 
-A *shard group* is the processes that share one copy of the model. A *fragment* is a part of the model that a strategy exchanges
-at once. A ``ParameterSlice`` is a parameter's name, shape and offset in a flat vector. This file only computes offsets, for
-`part.py` and `state.py`.
+This file only computes offsets, for `part.py` and `state.py`.
 """
 
 from collections.abc import Sequence

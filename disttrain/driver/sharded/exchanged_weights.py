@@ -1,12 +1,12 @@
 """The weights of a sharded worker that exchanges with other workers.
 
-A *shard group* is the processes that share one copy of the model under FSDP, and counts as one worker. Each of them runs the
-strategy on its *part* of the model, and saves only that part's state:
+A shard group counts as one worker. Each of its processes runs the strategy on its part of the model, and saves only that part's
+state:
 
 - ``OwnShards`` are the shards that FSDP has given the process. They stay in place, and serve strategies that average gradients.
-- A ``ShardedPart`` has copies of some whole parameters, of which the process is the *shard owner*. Rounds need these. So do shard
-  groups whose first process, the *leader*, *relays* the messages of all. Weights must then be copied in and out of the vector.
-- ``auto`` makes rounds on a ``ShardedPart``, and leaves the gradients of ``OwnShards`` to another strategy, its *delegate*.
+- A ``ShardedPart`` has copies of some whole parameters, of which the process is the shard owner. Rounds need these. So do shard
+  groups whose leader relays the messages of all. Weights must then be copied in and out of the vector.
+- ``auto`` makes rounds on a ``ShardedPart``, and leaves the gradients of ``OwnShards`` to another strategy, its delegate.
 
 Shard groups never send each other whole models. So they must start alike, and a script may load no weights in the middle of a
 run. It may load its best weights after the last step, and the shard groups then compare hashes.
@@ -87,7 +87,7 @@ class ExchangedWeights(ShardedWeights):
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         """Turns on the check that all shard groups start alike, as a user's script may load any weights.
 
-        The shard groups also get *roll calls*, by which one whose loop has ended learns of the others' further exchanges.
+        The shard groups also get roll calls, by which one whose loop has ended learns of the others' further exchanges.
         """
         self._must_compare_starts = self.world.size > 1
         if self.world.size > 1:
@@ -263,8 +263,8 @@ class ExchangedWeights(ShardedWeights):
     def settling(self) -> AbstractContextManager[None]:
         return self.live()
 
-    # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. A *parameter state* is one
-    # parameter's part of a strategy's state. The *small state* is the rest, such as counters, and is equal in all processes.
+    # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. Most of the state is saved
+    # parameter by parameter. The rest is small, such as counters, and is equal in all processes.
 
     def parameter_states(self, with_local: bool = True) -> dict[str, Tensor]:
         return self._state.parameter_states() if with_local else self._divided_state.by_parameter(self.strategy.shared)

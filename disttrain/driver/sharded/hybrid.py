@@ -2,7 +2,7 @@
 
 A hybrid mesh has a row of processes for each replica. FSDP reduce-scatters a module's gradients along the row, and then
 all-reduces them between the rows. Torch's ``set_all_reduce_hook`` cannot replace that all-reduce, because it runs after it. So we
-turn the all-reduce off. Replicas are *apart* while it is off. These of FSDP's settings change a reduction:
+turn the all-reduce off. Replicas are apart while it is off. These of FSDP's settings change a reduction:
 
 =====================================  ========================================================================================
 ``set_gradient_divide_factor``         makes FSDP add the replicas' gradients. Each replica multiplies its own by their number,

@@ -1,7 +1,7 @@
 """Reads and writes the parameters of a module that ``fully_shard`` has sharded, and moves them to and from their shard owners.
 
-FSDP gives every process of a *shard group*, which has one copy of the model, some rows of every parameter. A strategy may need
-whole matrices. So `division.py` assigns each *slice*, a parameter or a range of its rows, to one process: its *shard owner*.
+FSDP gives each process some rows of every parameter, but a strategy may need whole matrices. So `division.py` assigns each
+parameter, or a slice of its rows, to one process.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,10 +1,9 @@
 """Presents one process's FSDP shards to a strategy as its model, and saves that strategy's state.
 
-`part.py` chooses this among fixed hosts with equally many processes. Each process then averages the gradients of its shards
-with its *peers*, which have the same shards in the other hosts. The strategy never moves weights, so its vector has no memory.
+`part.py` chooses this among fixed hosts with equally many processes. Each process then averages the gradients of its shards with
+its peers in the other hosts. The strategy never moves weights, so its vector has no memory.
 
-A *parameter state* is one parameter's part of a state. Under the reducer ``two_phase``, each host averages a slice of every
-gradient as its *server*, and keeps what compressing that mean has lost: the *server error*.
+Under the reducer ``two_phase``, each host also keeps a server error (`compression/server_errors.py`).
 """
 
 import math
@@ -68,8 +67,8 @@ class OwnShards(ModelPart):
 class StateOfShards:
     """The state of a ``strategy`` that has begun on a process's own shards. Its states have the names of `state.py`.
 
-    It does for shards what ``DividedState`` does for whole parameters. An *expendable* state may begin anew from zero, because
-    training rebuilds it within a few steps.
+    It does for shards what ``DividedState`` does for whole parameters. States that training rebuilds within a few steps may begin
+    anew from zero.
     """
 
     def __init__(self, strategy: Strategy, part: OwnShards) -> None:
@@ -121,7 +120,7 @@ class StateOfShards:
     def server_errors(self, saved: SavedStates) -> dict[str, Tensor]:
         """Returns the ``saved`` server errors for this process's shards, by parameter. Those not saved are left out.
 
-        Each is *spread*: it has its shard's size, with zeros in the slices that other hosts average.
+        Each is spread: it has its shard's size, with zeros in the slices that other hosts average.
         """
         errors = {}
         world = self._strategy.world

@@ -1,8 +1,7 @@
 """The parameters that one process of a shard group owns. Together, the parts give a strategy the view of a whole model.
 
-A *shard group* is the processes that share one copy of the model. FSDP gives each some rows of every parameter, but a strategy
-may need whole matrices. So each parameter has a *shard owner* (`division.py`), which copies it into its flat vector. A *fragment*
-is a part of the model that the strategy exchanges at once, and a *unit* is one parameter's place in a vector.
+FSDP gives each process some rows of every parameter, but a strategy may need whole matrices. So each parameter has a shard owner
+(`division.py`), which copies it into its flat vector.
 
 The strategy calls this class as ``world.part``, for whatever concerns the whole model, such as a norm or a sample.
 """

@@ -1,8 +1,7 @@
 """Chooses the route by which a shard group's gradients reach the other shard groups.
 
-A *shard group* is the processes that share one copy of the model under FSDP, usually a host. If all shard groups have equally
-many processes, a process's *peers* are those with its rank in the other shard groups. It then sends them the gradients of its own
-shards, during backward or a step late. Otherwise the shard group's first process *relays* all gradients, in the step. Under
+If all shard groups have equally many processes, each process has peers in the other groups. It then sends them the gradients of
+its own shards, during backward or a step late. Otherwise the shard group's first process relays all gradients, in the step. Under
 rounds, no gradients are sent.
 """
 

@@ -8,9 +8,8 @@ A loop may accumulate gradients without marking its last pass. Then the first pa
 follows on any host, all hosts exchange again in that step. From then on, they exchange only in ``optimizer.step()``. Without
 a driver there is no step, and every pass that FSDP reduces is sent.
 
-A process's *peers* have the same shards as it has, and a *FSDP module* is a module that FSDP reduces as one. `routing.py`
-installs these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction`` for each
-parameter, and ``_end_backward``. Then the optimizer's hook calls ``_exchange``.
+`routing.py` installs these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction``
+for each parameter, and ``_end_backward``. Then the optimizer's hook calls ``_exchange``.
 """
 
 from collections import Counter

@@ -1,15 +1,13 @@
 """Splits a strategy's state by parameter, so that checkpoints and snapshots do not depend on which process owns which.
 
-The processes that share one copy of the model are a *shard group*, and the first is its *leader*. Each has the strategy's state
-only for the parameters of which it is the *shard owner* (`division.py`). A state is a tensor ``[1, width]``, such as an outer
-momentum. A *parameter state* is one parameter's columns in it, and a *fragment* is a part of the model that the strategy
-exchanges at once.
+Each process of a shard group has the strategy's state only for the parameters that it owns (`division.py`). A state is a tensor
+``[1, width]``, such as an outer momentum. This file finds each parameter's columns in it.
 
 Checkpoints save each process's states parameter by parameter. For a hub's snapshot, the leader gathers them into the states of a
 whole model.
 
-A state's columns are laid out as the strategy's vector, unless the strategy describes them by ``StateLayout``. The state is then
-a series of *blocks*, each with the columns of one fragment; these are not FSDP's blocks. A *packed* block has no padding.
+A state's columns are laid out as the strategy's vector, unless the strategy describes them by ``StateLayout``. The state then has
+the columns of one fragment after another. If it is packed, it has no padding.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,9 +28,9 @@ States = Mapping[str, Tensor]
 SavedStates = Mapping[str, Sequence[Tensor]]
 """What the processes of a worker have saved under each name, in their order."""
 SPREAD_SERVER_ERROR = f"{SERVER_ERROR}_spread"
-"""The name under which `own_shards.py` saves a *server error*: what a host has lost by compressing its slice of a mean gradient.
+"""The name under which `own_shards.py` saves a server error.
 
-*Spread* means that zeros stand for the other hosts' slices, so that the error has the gradient's size.
+It is spread: zeros stand for the other hosts' slices, so that the error has the gradient's size.
 """
 
 
@@ -73,7 +71,7 @@ def columns(fragments: Sequence[Fragment], state_layout: StateLayout | None) -> 
 
 
 class DividedState:
-    """The state of a ``strategy`` that has begun. Entries that grow with the model are *divided*, and the others *small*.
+    """The state of a ``strategy`` that has begun. Entries that grow with the model are divided, and the others small.
 
     All processes of the ``shard_group`` must build it, and call :meth:`gather` and :meth:`own_part`, together.
 

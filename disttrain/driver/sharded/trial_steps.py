@@ -1,8 +1,7 @@
 """Trial steps of a sharded model. They are computed and applied shard by shard.
 
-With ``delay: 1``, the workers' mean gradient arrives a step late. A *trial step* is a guess of the missing update, by which the
-weights are moved for the next forward and backward pass. The base class does that. `routing.py` picks one of the classes here,
-which say where the tensors are: in FSDP's shards, or whole in the one process that is a parameter's *shard owner*.
+With ``delay: 1``, the workers' mean gradient arrives a step late. The base class makes up for that by trial steps. `routing.py`
+picks one of the classes here, which say where the tensors are: in FSDP's shards, or whole at their shard owners.
 """
 
 from contextlib import ExitStack

@@ -1,10 +1,7 @@
 """The weights of a worker whose model is sharded. By itself, this class serves a run that has no other worker.
 
-The worker's processes are its *shard group*. The first is the *leader*, and the others are *followers*. `exchanged_weights.py`
-has the subclass that exchanges with other shard groups. It also fills in the last four methods, which
+`exchanged_weights.py` has the subclass that exchanges with other shard groups. It also fills in the last four methods, which
 `training/checkpoint/shards.py` calls. They are empty here, because a strategy that exchanges nothing has no state.
-
-A *parameter state* is one parameter's part of a strategy's state, such as its outer momentum: see `state.py`.
 """
 
 import logging

@@ -4,8 +4,8 @@ A *snapshot* is the run's state, which one worker uploads so that a newcomer, or
 it. Only the leader of a sharded worker has this connection, and nothing here changes the model: see `worker.py`.
 
 ``log`` is this worker's position in the run's log. A worker that has missed payloads has *lost track*, and needs a snapshot. It
-has *strayed* if the cause is that its anchor drifted. A connection that is *given up* has ended for good. A worker is *cut off*
-if it has lost track or given up.
+has *strayed* if the cause is that its anchor drifted. A connection that is given up has ended for good. A worker is *cut off* if
+it has lost track or given up.
 """
 
 import math
@@ -93,7 +93,7 @@ class ElasticMember(Participant):
 
     @property
     def meeting_step(self) -> int:
-        """The step for *meetings*: exchanges on the side channel, for numbers that do not enter the model.
+        """The step for meetings: see `../worlds/elastic_world.py`.
 
         The step is capped, because a worker left out of the last rounds may be past the end.
         """

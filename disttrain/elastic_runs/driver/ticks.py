@@ -1,11 +1,11 @@
 """Lets a worker of an elastic run train on while a round is late.
 
-In a *round*, workers upload their updates to a hub, and get the mean some steps later. A round's *record*, in the hub's log, says
-how it has closed. If a mean is late, the optimizer can go on, but the strategy cannot. So a worker has two counters:
+In a round, workers upload their updates to a hub, and get the mean some steps later. If a mean is late, the optimizer can go on,
+but the strategy cannot. So a worker has two counters:
 
-- A *step* is one step of the optimizer.
-- A *tick* is one call of the strategy's ``after_step``, which starts rounds and applies their means. All workers go through the
-  same ticks, and so through the same rounds. Only the step at which a worker makes a tick is its own.
+- Its steps are those of the optimizer.
+- Its ticks are the calls of the strategy's ``after_step``, which starts rounds and applies their means. All workers go through
+  the same ticks, and so through the same rounds. Only the step at which a worker makes a tick is its own.
 
 Normally a tick follows each step. Here, tick 12 needs a mean that arrives two steps late::
 
@@ -70,8 +70,8 @@ class Ticks:
     """Decides when the strategy makes its next tick, and how long this worker waits for a round before it trains on.
 
     A tick may move the parameters, so the caller must be in a context that allows that. The loop's thread calls all methods; the
-    rounds run in the background. Every process of a sharded worker makes the ticks. Only its first process, the *leader*, reads
-    the clock and the log: ``_from_leader(f)`` calls ``f`` there, and returns the result in all processes, so all must reach it.
+    rounds run in the background. Every process of a sharded worker makes the ticks. Only its first process, the leader, reads the
+    clock and the log: ``_from_leader(f)`` calls ``f`` there, and returns the result in all processes, so all must reach it.
 
     Attributes:
         planned_end: the last step, unless the workers agree on an earlier one.
@@ -303,7 +303,7 @@ class Ticks:
 
     @property
     def owes_a_snapshot(self) -> bool:
-        """Whether a record has asked this worker for a *snapshot*: the run's state, for a worker that joins or is far behind.
+        """Whether a record has asked this worker for a snapshot.
 
         Ticks then pause until nothing is in flight, so that it can be written without waiting.
         """

@@ -1,7 +1,7 @@
 """Does what a worker of an elastic run must do between its steps, in our loop, a script or a Trainer.
 
 The worker follows the run's common step. If rounds have closed without it, it skips their steps without training, so that the
-strategy replays them. If their payloads are gone, or the worker is new, it loads a *snapshot* of the run's state from another
+strategy replays them. If their payloads are gone, or the worker is new, it loads a snapshot of the run's state from another
 worker. It also writes such a snapshot when a record orders one from it.
 
 Every process of a sharded worker does all that. Only the leader talks to the hub, by `member.py`, and decides what is due.

@@ -2,7 +2,7 @@
 
 Its one primitive is the gather, from which the mean and the broadcast follow. Who has contributed is known only afterwards.
 
-- A gather on a lane is a *round* of the log. There is only one lane, so every worker goes through the same rounds in the same
+- A gather on a lane is a round of the log. There is only one lane, so every worker goes through the same rounds in the same
   order. Pipelined jobs send their payloads without waiting for the earlier rounds to close.
 - A gather on the world itself is a *meeting*, on the side channel for values that do not change the model. A meeting is named by
   its step, so a worker that misses steps may miss their meetings too.
@@ -44,7 +44,7 @@ HOST_METADATA = ("host", "directory", "gpu")
 
 
 class ElasticWorld(GatheringWorld):
-    """The workers of an elastic run. ``size`` is the number of *founders*, which began it, and ``rank`` this site's number.
+    """The workers of an elastic run. ``size`` is the number of founders, which began it, and ``rank`` this site's number.
 
     This class numbers sites, which keep their numbers when their processes restart. The log numbers processes, as ``worker``.
 

@@ -1,8 +1,8 @@
 """Computes losses and gradients of a federated site's module, in one process or in several.
 
-Only the site's *leader*, rank 0, runs the algorithm and talks to the hub. Before each computation it sends a *command* to the
-other processes, and then all make the same calls. They divide a batch among them, under torch's DDP or FSDP. So a site of n
-processes computes what one process does in n passes.
+Only the site's leader, rank 0, runs the algorithm and talks to the hub. Before each computation it sends a command to the other
+processes, and then all make the same calls. They divide a batch among them, under torch's DDP or FSDP. So a site of n processes
+computes what one process does in n passes.
 """
 
 import math

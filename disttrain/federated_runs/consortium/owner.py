@@ -1,7 +1,7 @@
 """The server's loop of a federated run between real sites. `owner_command.py` starts it, and `site.py` is the other side.
 
-The *owner* runs the server, and has no data. It never connects to a site: all read and write objects on a *hub*. There, a
-*record* closes each round, and can be written only once. *Notices* are numbered messages, such as "ready" or "done".
+The owner runs the server, and has no data. It never connects to a site: all read and write objects on a hub. There, a record
+closes each round, and can be written only once.
 
 :meth:`Owner._run_round` makes one round:
 
@@ -13,9 +13,9 @@ After all rounds, one more call (``is_last``) only asks every site to validate t
 
 A site has three identities, between which ``SiteList`` translates:
 
-- its *name*;
-- its number as a *client*, which is its index in the list of names. The server uses it;
-- its number as a *worker*, which changes whenever its process restarts. The hub uses it.
+- its name;
+- its number as a client, which is its index in the list of names. The server uses it;
+- its number as a worker, which changes whenever its process restarts. The hub uses it.
 """
 
 import math
@@ -337,7 +337,7 @@ class Owner:
     def _note_absences(self, round: OpenRound) -> dict[int, str]:
         """Returns the workers that later rounds do not call, with the reason.
 
-        A *silent* worker shows no sign of life. A *late* one has missed the deadline, which may be too short to tell a dead site
+        A *silent* worker shows no sign of life. A late one has missed the deadline, which may be too short to tell a dead site
         from a slow one. So it is dropped only if it misses two in a row.
         """
         late_now = set(round.late)

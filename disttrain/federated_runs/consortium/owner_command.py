@@ -1,7 +1,7 @@
 """``disttrain federated --hub``: runs the owner of a federated run.
 
 Started again, the command finds its run folder and continues. The run's state is in the folders of owner and sites, and the hub
-only keeps a *log* of rounds. If the hub loses that log, the owner starts a new one, and the sites rejoin.
+only keeps a log of rounds. If the hub loses that log, the owner starts a new one, and the sites rejoin.
 
 The rounds run in the main thread. Further threads belong to ``RunState``, which follows the log, and to ``admitting``, which lets
 invited sites in.

@@ -1,8 +1,8 @@
 """Uploads the owner's model to the hub, from where the sites fetch it. `owner.py` decides when. The model has three forms:
 
-- A round's *mean* takes a site to the next round. It is the new model, or its change if ``federated.down`` compresses.
-- A *snapshot* is the whole model, for a site that cannot catch up by the means that the hub still keeps.
-- The *result* is the model after the last round.
+- A round's mean takes a site to the next round. It is the new model, or its change if ``federated.down`` compresses.
+- A snapshot is the whole model, for a site that cannot catch up by the means that the hub still keeps.
+- The result is the model after the last round.
 
 ``server.held`` has the server's vectors as the sites hold them. Under compression, they only approximate the server's own.
 """

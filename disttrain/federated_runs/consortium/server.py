@@ -1,10 +1,10 @@
 """Checks the replies of real sites, and makes the server's step from the valid ones. `owner.py` calls it in every round.
 
-The step is that of the simulator's ``Federation``, so real and simulated runs agree. There, an *engine* trains the clients. Here
+The step is that of the simulator's ``Federation``, so real and simulated runs agree. There, an engine trains the clients. Here
 the sites have trained already, so the engine only hands over their replies.
 
-A *client* is a site's number. A reply has named vectors, each with a weight that is 0 if it was not sent, and a *ledger* of
-losses and counts. The *guards* refuse vectors that are not finite, or far too long. *Statistics* are buffers like BatchNorm's.
+A reply has named vectors, each with a weight that is 0 if it was not sent, and a ``ledger`` of losses and counts. The guards
+refuse vectors that are not finite, or far too long. Statistics are buffers like BatchNorm's.
 """
 
 import math

@@ -1,10 +1,10 @@
 """Runs a site of a federated run, for ``disttrain join`` and for ``disttrain.federate``. Only their models differ.
 
-A site gets a *join line* from the run's owner. With it, the site opens the run's *log* on the *hub*, the server through which all
-messages pass. It reads the owner's config there (the *terms*), builds its model, and then runs the loop of `site.py`.
+A site gets a join line from the run's owner. With it, the site opens the run's log on the hub, the server through which all
+messages pass. It reads the owner's config there (`terms.py`), builds its model, and then runs the loop of `site.py`.
 
 Started again, a site finds its run folder and continues. If the hub loses its log, the site waits for the owner's next one.
-Under torchrun, all processes build the model. Only the first, the *leader*, talks to the hub and writes the folder.
+Under torchrun, all processes build the model. Only the first, the leader, talks to the hub and writes the folder.
 """
 
 import secrets

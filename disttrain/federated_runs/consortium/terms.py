@@ -1,6 +1,6 @@
 """Splits a federated config into the settings that the owner decides for all, and those that only a site decides.
 
-The owner *publishes* its part, the run's *terms*, in the store. A site takes nothing from that config but :data:`SHARED`. So the
+The owner publishes its part, the run's *terms*, in the store. A site takes nothing from that config but :data:`SHARED`. So the
 owner cannot choose where a site writes, or what it logs to.
 """
 

@@ -1,8 +1,8 @@
 """A coordinator's side of a compressed exchange: it decodes the sites' payloads, averages them, and compresses the mean.
 
 A *coordinator* is the process of an elastic run that averages, so that each site downloads one mean instead of all payloads. A
-payload is a site's compressed update of one *fragment*, a part of the model. If the spec ``has_work``, the payload ends with
-the site's *work* as a float64: its samples or tokens, which are its weight in the mean.
+payload is a site's compressed update of one fragment. If the spec ``has_work``, the payload ends with the site's weight in the
+mean, as a float64.
 
 A :class:`CodecSpec` from a site says how to decode the payloads. In a private run, the coordinator does not trust that spec, and
 checks it by :func:`can_average` before anything is allocated.

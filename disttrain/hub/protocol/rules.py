@@ -2,11 +2,11 @@
 
 Workers may propose different records, because they have seen different things. Only the first one that is created counts.
 
-A *notice* announces a change in a worker's state. `messages.py` explains every kind, and every field of a record. A worker that
-joins posts "hello", then "load" if it needs a snapshot, then "ready", which makes it a member. It may "pause" and be "ready"
-again, and ends with "done" or "gone". Another worker posts "silent" for a worker that no longer answers.
+`messages.py` explains every kind, and every field of a record. A worker that joins posts "hello", then "load" if it needs a
+snapshot, then "ready", which makes it a member. It may "pause" and be "ready" again, and ends with "done" or "gone". Another
+worker posts "silent" for a worker that no longer answers.
 
-A record *orders* a snapshot by naming its writer. An *order* is the number of that record.
+A record orders a snapshot by naming its writer. An ``order`` is the number of that record.
 """
 
 import sys
@@ -53,7 +53,7 @@ def first_record(spec: RunSpec) -> Record:
 
 
 def places(spec: RunSpec, notices: Iterable[Notice]) -> list[str]:
-    """Returns the place of every worker so far, by its number. A *place* is a random token that stands for a run folder."""
+    """Returns the place of every worker so far, by its number. That is a random token which stands for a run folder."""
     return [spec.place] * spec.founders + [each.place for each in notices if each.kind == "hello"]
 
 

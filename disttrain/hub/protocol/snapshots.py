@@ -1,6 +1,6 @@
 """Brings a new or lagging worker into a run from a snapshot of a member's state, while the run goes on.
 
-The worker posts a notice. The next record *orders* a snapshot from the longest-serving member, and keeps all later payloads. The
+The worker posts a notice. The next record orders a snapshot from the longest-serving member, and keeps all later payloads. The
 worker fetches the snapshot while it is uploaded, and replays the rounds since. Newcomers that ask meanwhile get the same one.
 
 If the first round waits for newcomers, no record can order anything. So the first worker keeps its first state ready for them. If

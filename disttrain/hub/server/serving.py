@@ -1,6 +1,6 @@
 """Runs a hub: in a thread of this process, or as the command ``disttrain hub``.
 
-A hub's *place* is public: its host, its port, and the hash of its certificate (the *pin*). Its *address* adds the hub's secret.
+A ``HubPlace`` is public: its host, its port, and the hash of its certificate (the *pin*). A ``HubAddress`` adds the hub's secret.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Parses and prints *places*: the addresses at which a run's objects are kept. A place holds no secret.
+"""Parses and prints the addresses at which a run's objects are kept. They hold no secret.
 
 =========  ==========================================================
 a hub      ``https://HOST[:PORT][/PATH][,pin=FINGERPRINT]``

@@ -1,7 +1,7 @@
 """Authenticated encryption ("sealing") of objects, so that a store can neither read nor forge them.
 
-A *store* is the hub, S3 bucket or folder through which an elastic run exchanges. Each member of the run seals what it writes,
-with a key from the run's secret. The store still sees names, sizes and times, and it can withhold objects.
+Each member of the run seals what it writes, with a key from the run's secret. The store still sees names, sizes and times, and it
+can withhold objects.
 
 A sealed object is a version byte, a nonce of 96 bits, and AES-256-GCM's ciphertext with its tag. The nonce is random, since
 one made from the name would repeat when two workers race for that name. The run and the name are associated data, so an

@@ -8,7 +8,7 @@ microseconds, so workers with the same measurements make the same choice on any 
 
 Rounds are as short as the link allows, except through a storage bucket: see `local_updates/cost_saving.py`.
 
-A *leeway* is the time that is planned for an exchange, in percent of what it takes. A *report* is the small message in which
+A ``leeway`` is the time that is planned for an exchange, in percent of what it takes. A report is the small message in which
 workers tell each other their times, once in a round.
 """
 

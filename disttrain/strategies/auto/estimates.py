@@ -1,7 +1,7 @@
 """Estimates the speed of the steps and of the link, on which ``auto`` bases its choice. Times are in microseconds.
 
-There are three sources: the workers' *reports* of their times during training, the last *probe* of the link with test messages,
-and the user's settings. `measuring.py` has the first two.
+There are three sources: the workers' reports of their times during training, the last probe of the link with test messages, and
+the user's settings. `measuring.py` has the first two.
 """
 
 import statistics

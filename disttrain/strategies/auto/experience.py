@@ -3,7 +3,7 @@
 Compressing shows in two ways. A worker may wait for it, which its ``Traffic`` tells from waiting for the link. And it may
 lengthen the computing itself, as a GPU's launches do. That *hidden* part is the step's growth when the way begins.
 
-A *review* is a new choice while gradients are averaged. Stored times are in microseconds, and equal on all workers.
+Stored times are in microseconds, and equal on all workers.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
 """Estimates how much faster several workers learn than the fastest of them alone, and which learning rate suits them.
 
-**Speedup.** Longer rounds learn less in a step. The measure for that is a *share*. One machine lowers its loss by some amount if
-it makes twice the steps; the share is the part of that amount that a second worker gains without more time. The loss falls about
+**Speedup.** Longer rounds learn less in a step. The measure for that is a share. One machine lowers its loss by some amount if it
+makes twice the steps; the share is the part of that amount that a second worker gains without more time. The loss falls about
 evenly with each doubling of the steps. So workers that compute R times as fast as one, with the share s, learn R^s times as fast.
 The numbers are from `simulations/benchmarks/second_machine`.
 

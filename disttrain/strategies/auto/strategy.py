@@ -1,9 +1,8 @@
 """``auto``: ``thin_link`` with rounds as short as the link allows, or gradients in every step if the link suits them in few bits.
 
 The *mode* is rounds or gradients, and a *way* is a format of the gradients, from exact to two bits and a step late
-(`gradients.py`). The strategy holds a ``thin_link`` for rounds. It leaves compressed or sharded gradients to a *delegate*:
-another strategy, such as ``quantized``. `chooser.py` decides when to change, and this file carries that out: begin at
-``after_step``.
+(`gradients.py`). The strategy holds a ``thin_link`` for rounds. It leaves compressed or sharded gradients to a delegate: another
+strategy, such as ``quantized``. `chooser.py` decides when to change, and this file carries that out: begin at ``after_step``.
 
 Workers that change from rounds to gradients take the mean of their models, and worker 0's optimizer state.
 """
@@ -419,7 +418,7 @@ class Auto(
 
     @property
     def arrangement(self) -> dict[str, int]:
-        """The choices that a checkpoint stores for :meth:`rearrange`. *Peers* are other hosts' processes with the same shards."""
+        """The choices that a checkpoint stores for :meth:`rearrange`."""
         inner: dict[str, int] = self.delegate.arrangement if isinstance(self.delegate, HasArrangement) else {}
         own = {
             "way": self._estimates.way,

@@ -1,6 +1,6 @@
 """The two collectives of a full shard, for a route that takes them from a sharding library.
 
-A route describes each *block*, the parameters that the library gathers or reduces together, by its rows of shards. It calls
+A route describes the parameters that the library gathers or reduces together by the shards that each rank has of them. It calls
 :meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each block's weights, and
 :meth:`FullShard.reduce_scatter_` for its gradients.
 

@@ -3,16 +3,16 @@
 "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication" (arXiv 1902.00340), and for deep
 learning "Decentralized Deep Learning with Arbitrary Communication Compression" (arXiv 1907.09356).
 
-Every worker i has a *replica* x̂_i: a public estimate of its model, which changes only by the messages that i sends. With C the
+Every worker i has a replica x̂_i: a public estimate of its model, which changes only by the messages that i sends. With C the
 compressor, W the topology's mixing weights and γ the ``consensus_lr``, after a round's local steps to x_i:
 
     q_i = C(x_i − x̂_i)      x̂_j ← x̂_j + q_j, wherever it is held      x_i ← x_i + γ Σ_j W_ij (x̂_j − x̂_i)
 
 As the workers agree, x_i − x̂_i vanishes, and so does the compression error. The mean over workers is preserved for any C.
 
-A worker stores its own replica and its *flow* s_i = Σ_j W_ij (x̂_j − x̂_i): two vectors, whatever the number of peers. So it holds
-its peers' replicas only inside that sum. The paper's implementation stores Σ_j W_ij x̂_j instead. The flow is small, and both ends
-of a link add opposite amounts to it, so only rounding errors of small numbers accumulate over a run.
+A worker stores its own replica and its flow s_i = Σ_j W_ij (x̂_j − x̂_i): two vectors, whatever the number of peers. So it holds
+its peers' replicas only inside that sum. The paper's implementation stores Σ_j W_ij x̂_j instead. The flow is small, and both
+ends of a link add opposite amounts to it, so only rounding errors of small numbers accumulate over a run.
 
 The peers must stay the same, because a worker that misses one of a peer's messages does not know that peer's replica.
 """

@@ -9,8 +9,8 @@ Begin to read at ``after_step``, which the driver calls. Vectors are ``[L, d]``,
 sharded worker, ``x`` is up to date and may be changed only inside ``world.part.live()``.
 
 A ``Mixing`` has one round's peers and weights w. A worker has up to k peers, and sends each a message of b entries, which holds c
-vectors. A *trigger* lets each pair skip an exchange while its models are close (`communication.py`). A *group* of workers,
-usually a host, averages gradients in every step and gossips as one worker: each member sends its part of the model.
+vectors. A *trigger* lets each pair skip an exchange while its models are close (`communication.py`). A group of workers, usually
+a host, averages gradients in every step and gossips as one worker: each member sends its part of the model.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -17,9 +17,9 @@ parameters x' that they have sent at the same later step, so that the sum is pre
 
 `late_mixing.py` has the condition under which that converges.
 
-In the code, a *round* is ``period`` steps, and a ``Mixing`` is its W. A worker's *flow* is Σ_j W_ij (x_j − x_i), the amount that
-mixing adds to its parameters. The base class in `engine.py` sends the parameters and computes the flows, in the background. This
-file decides when they are added. The two strategies are one class with different defaults: see the configs at the end.
+In the code, a ``Mixing`` is the W of one round. A worker's flow is Σ_j W_ij (x_j − x_i), the amount that mixing adds to its
+parameters. The base class in `engine.py` sends the parameters and computes the flows, in the background. This file decides when
+they are added. The two strategies are one class with different defaults: see the configs at the end.
 """
 
 from collections.abc import Iterator

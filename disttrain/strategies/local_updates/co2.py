@@ -2,9 +2,9 @@
 
 "CO2: Efficient Distributed Training with Full Communication-Computation Overlap" (arXiv 2401.16265).
 
-A *round* is ``period`` optimizer steps that each worker makes alone, on its parameters x. The *anchor* A is the common model,
-equal on all workers. When a round closes, each worker starts to send its *delta* D = A − x. The mean of all deltas is needed only
-when the next round closes, so it is *stale*. An outer optimizer (`outer_step.py`) then turns it into the *outer step* U:
+In a round, each worker makes ``period`` optimizer steps alone, on its parameters x. The anchor A is the common model. When a
+round closes, each worker starts to send its delta D = A − x. The mean of all deltas is needed only when the next round closes, so
+it is stale. An outer optimizer (`outer_step.py`) then turns it into the outer step U:
 
     in the paper                     A ← A − U        x ← A
     by default (keeps_progress)      A ← A − U        x ← x + D − U
@@ -13,11 +13,10 @@ In the paper, workers begin each round without what they have just learned. By d
 old delta by the common step. So the mean of their models is never late. The default also fits the period to the link
 (`period_fitting.py`), and sends deltas in two bits. `co2_config.py` has the settings, and the paper's defaults.
 
-The base class in `engine.py` counts the steps, calls ``close``, and runs the exchanges in the background. It can divide a model
-into *fragments*; here the one fragment is the whole model.
+The base class in `engine.py` counts the steps, calls ``close``, and runs the exchanges in the background.
 
-The workers of a host may form a *group*, which trains as one worker. Each member then closes the round for its own part of the
-vectors alone. The group gathers U and D − U afterwards, while the next delta is already being compressed.
+In a group of workers, each member closes the round for its own part of the vectors alone. The group gathers U and D − U
+afterwards, while the next delta is already being compressed.
 """
 
 from collections.abc import Iterator, Mapping

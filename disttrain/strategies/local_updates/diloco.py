@@ -1,8 +1,7 @@
 """Local SGD, SlowMo, DiLoCo and Streaming DiLoCo.
 
-Workers train alone for a round, and average their *deltas*: their changes since the *anchor*, the common model. An outer step
-applies the mean to the anchor. These methods then reset the workers to the anchor, or move them towards it. `engine.py` has the
-loop that calls them, and `outer_step.py` the formulas.
+Workers train alone for a round, and average their deltas. An outer step applies the mean to the anchor. These methods then reset
+the workers to the anchor, or move them towards it. `engine.py` has the loop that calls them, and `outer_step.py` the formulas.
 """
 
 from typing import Any, ClassVar, Literal

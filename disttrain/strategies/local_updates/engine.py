@@ -1,8 +1,8 @@
 """The round loop of all local-update methods: workers train alone for a round, and then average their changes.
 
-A *fragment* is a set of parameters with rounds of its own. Most methods have one, with all parameters. A round has three stages:
+Each fragment has rounds of its own; most methods have one fragment, with all parameters. A round has three stages:
 
-1. It *closes* after ``period`` steps. Each worker computes its delta, and *posts* it: it starts the exchange on a lane.
+1. It closes after ``period`` steps. Each worker computes its delta, and posts it: it starts the exchange on a lane.
 2. The exchange is in flight, while training may go on for ``delay`` steps.
 3. The mean delta is applied (``land``): the loop waits for it if necessary, and the outer step moves the anchor by it.
 
@@ -15,8 +15,8 @@ delta is equivalent to the mean of the parameters. But it has smaller rounding e
 
 In shapes, ``d_f`` is a fragment's number of entries. A process may hold or send less than all of them, in three ways:
 
-- A *group* of workers averages gradients in every step, and so has one model (``has_parts``). Each member keeps and sends only
-  its part of the deltas and of their error feedback: ``parts[f].own`` cuts that out, and ``parts[f].whole`` gathers it again. The
+- A group of workers averages gradients in every step, and so has one model (``has_parts``). Each member keeps and sends only its
+  part of the deltas and of their error feedback: ``parts[f].own`` cuts that out, and ``parts[f].whole`` gathers it again. The
   anchor and the outer momentum stay whole, so that any worker can evaluate or export the model without the others.
 - Under ``inner=fsdp``, each member of a group has only some rows of each matrix, also in its anchor (``_has_own_rows``).
 - A sharded worker has several processes, each with a ``part`` of the model. ``layout`` and ``fragments`` then describe this

@@ -1,6 +1,6 @@
 """Computes the steps in which rounds close, and in which their means are due. `engine.py` asks it after every step.
 
-A *fragment* is a set of parameters with rounds of its own. When its round *closes*, its exchange starts.
+When a fragment's round closes, its exchange starts.
 """
 
 from collections.abc import Sequence

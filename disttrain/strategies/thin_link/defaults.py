@@ -30,7 +30,7 @@ MIN_ROUNDS_FOR_LONG_STEPS = 24
 LR_EXPONENT_IN_FRAGMENTS = 0.27
 """The exponent of n in a run with fragments."""
 LR_EXPONENT_IF_ISOTROPIC = 0.6
-"""The exponent if the mean is made *isotropic*: the singular values of each matrix are made about equal."""
+"""The exponent if the mean is made isotropic (`local_updates/outer_step.py`)."""
 MOST_OUTER_LR_IN_FRAGMENTS = 1.8
 OUTER_MOMENTUM = 0.5
 """The outer momentum in a run with fragments."""

@@ -1,8 +1,7 @@
 """The part of ``thin_link`` that lets workers train on while rounds are late. The rules are in `strategies/backlog.py`.
 
-A *tick* is a step of the timetable that all workers share. It is put off while a mean is late, but a worker's own steps go on.
-The *backlog* counts the steps that the *anchor*, the common model, still lacks. A worker that is *apart* keeps its own model, and
-does not follow the anchor, until one of its deltas is part of a mean again. A *row* is a worker of this process.
+A tick is put off while a mean is late, but a worker's own steps go on. `strategies/backlog.py` counts the steps that the anchor
+still lacks. A worker that is apart keeps its own model until one of its deltas is part of a mean again.
 
 Two counters have similar names: ``engine.steps`` counts ticks, and an account's ``steps`` counts a worker's own steps.
 """
@@ -41,7 +40,7 @@ class LateRounds:
         """Closes a fragment's round in the backlog, and returns the header with each delta weighted by the steps in it.
 
         Each worker makes a *claim* about its delta. Its ``share`` multiplies the worker's weight in the mean, the ``work``. Its
-        ``span`` tells the guards for how many steps to allow. A *long* delta has the steps of several rounds.
+        ``span`` tells the guards for how many steps to allow.
         """
         number, work, update = header
         if self.backlog is None or update is None:

@@ -1,8 +1,7 @@
 """Refines the steps of AdamW and its kin: every few steps, a worker makes their sum isotropic. That sends nothing.
 
-*Isotropic* means that all singular values of a matrix are about equal, as in Muon's steps. Most of an unrefined sum lies in a few
-directions. Compression to signs would lose most of the others, so an isotropic outer step could not restore them.
-`docs/benchmarks.md` has the measurements. All code here runs in the training loop's thread.
+Most of an unrefined sum lies in a few directions. Compression to signs would lose most of the others, so an isotropic outer step
+could not restore them. `docs/benchmarks.md` has the measurements. All code here runs in the training loop's thread.
 """
 
 import torch

@@ -208,7 +208,7 @@ class RandomPush(Topology):
     """Rounds whose matrices' columns sum to 1, but not their rows: some workers receive from many, and some from nobody.
 
     In each round every worker keeps 1/(k + 1) of itself, and pushes as much to each of k others that it draws.
-    This needs push-sum (`strategies/gossip/gradient_push.py`). *Weights* here and in the config are push-sum's, not a link's.
+    This needs push-sum (`strategies/gossip/gradient_push.py`). Weights here and in the config are push-sum's, not a link's.
 
     The draw is that of "Epidemic Learning: Boosting Decentralized Learning with Randomized Communication" (arXiv 2310.01972), in
     which receivers take the plain mean of their messages. With small k many receive nothing for some rounds, and what they keep

@@ -5,7 +5,7 @@ token that spans the boundary belongs to the answer. A text gets the tokens that
 token unless it has it. A conversation gets only what its chat template writes.
 
 An example's ``prompt`` tells its form: bytes for a text, a list of turns for a prompt with answers, and ``[]`` for a whole
-conversation, which is then its only answer. The assistant's turns are *learned* unless they have the weight 0.
+conversation, which is then its only answer. The assistant's turns are learned unless they have the weight 0.
 """
 
 from bisect import bisect_right

@@ -3,7 +3,7 @@
 The standard library is the default: some 8 MB of real text that every machine has. Other versions of Python have other sources,
 which gives the corpus another fingerprint. Workers compare their fingerprints before they start.
 
-A *partition* decides which worker or client gets which samples. It can go by a document's *source*, such as its top folder.
+A partition decides which worker or client gets which samples. It can go by a document's source, such as its top folder.
 """
 
 import platform

@@ -1,6 +1,6 @@
 """Converts the built-in models to and from the format of ``transformers``: a ``config.json``, and weights under other names.
 
-Both formats compute the same function. Only PLM is also read back. In this file, a *layout* is a model in that format.
+Both formats compute the same function. Only PLM is also read back. In this file, ``layout`` stands for a model in that format.
 
 **PLM**, the Peripheral Language Model, is a DeepSeek-V2 without experts. DeepSeek-V2's feed-forward layer has a gate,
 W_down (relu(W_gate x) · W_up x). With W_up as the gate this is W_down max(0, W_up x)². So W_up is written twice, and further

@@ -1,6 +1,6 @@
 """The samples on which a model is evaluated: all of a file's, encoded as the run's were, or those that the run validated on.
 
-``disttrain evaluate`` calls :func:`corpus_for`. *Prepared* data are a folder of text that was tokenized in advance.
+``disttrain evaluate`` calls :func:`corpus_for`. Prepared data are a folder of text that was tokenized in advance.
 """
 
 import re

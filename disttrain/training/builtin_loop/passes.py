@@ -1,8 +1,8 @@
 """The forward and backward passes (micro-batches) of a worker's step, and the recovery when one runs out of memory.
 
-The built-in loop runs them in each worker. A worker's *share* is its number of samples in a step. A fast worker that gets a
-larger share makes more passes, not larger ones, so it needs no more memory for activations. A pass that runs out of memory is
-repeated in smaller pieces, and all later passes are cut likewise. The gradient stays the same, up to rounding.
+The built-in loop runs them in each worker. A fast worker that gets a larger share makes more passes, not larger ones, so it needs
+no more memory for activations. A pass that runs out of memory is repeated in smaller chunks, and all later passes are cut
+likewise. The gradient stays the same, up to rounding.
 """
 
 from collections.abc import Callable, Iterator, Sequence

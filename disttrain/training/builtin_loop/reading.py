@@ -1,4 +1,4 @@
-"""Reads a worker's samples for the built-in loop. A worker's *slot* is its equal share of a step's samples."""
+"""Reads a worker's samples for the built-in loop."""
 
 from collections.abc import Sequence
 from functools import partial

@@ -1,8 +1,7 @@
 """Validates the model that the strategy would export now, for the built-in loop.
 
-Every worker runs this; in an elastic run, workers are also called *sites*. If all hold the same model and data, each measures its
-*share* of every batch. Otherwise each measures whole batches. Workers exchange their results as a *row* ``[1, k]``: the weighted
-sum of each metric, followed by the weight.
+Every worker runs this. If all hold the same model and data, each measures its share of every batch. Otherwise each measures whole
+batches. Workers exchange their results as a row ``[1, k]``: the weighted sum of each metric, followed by the weight.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,9 +1,9 @@
 """Finds the checkpoint from which fixed workers resume, on however many disks, and brings each folder the files that it lacks.
 
-A checkpoint is *complete* if the present hosts have the undamaged files of all workers that saved it, in whichever folders. The
-newest complete one is taken, so the same hosts go on bitwise, also with swapped disks. If one that has counted is not
-complete any more, because a disk is gone, the newest one with weights is taken. A worker without files then begins with those of
-another. If no checkpoint has ever counted, the run begins anew.
+A checkpoint is complete if the present hosts have the undamaged files of all workers that saved it, in whichever folders. The
+newest complete one is taken, so the same hosts go on bitwise, also with swapped disks. If one that has counted is not complete
+any more, because a disk is gone, the newest one with weights is taken. A worker without files then begins with those of another.
+If no checkpoint has ever counted, the run begins anew.
 """
 
 from collections.abc import Callable, Mapping, Sequence

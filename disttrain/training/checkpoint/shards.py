@@ -1,8 +1,8 @@
 """The checkpoint of a sharded worker. Each of its processes writes a part, and any number of processes can resume from them.
 
-A *part* has the process's shards of the parameters and of the optimizer's state. It also has its *pieces*: the strategy's state
-for the parameters or shards that it owns. The rest of the strategy's state, the *small state*, is equal in all processes. In this
-file, a ``Snapshot`` is the content of a checkpoint, and ``shard_group`` is the group of the worker's processes.
+A part has the process's shards of the parameters and of the optimizer's state. It also has the strategy's state for the
+parameters or shards that it owns. The rest of the strategy's state is small, and equal in all processes. In this file, a
+``Snapshot`` is the content of a checkpoint.
 
 A reader memory-maps all parts, and touches only what it needs. torch's own distributed checkpoints would do that too, but their
 metadata are pickled.

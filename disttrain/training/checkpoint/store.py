@@ -2,7 +2,7 @@
 
 A checkpoint is written into a temporary folder, which is renamed when every file is on disk. Workers that share the run folder
 coordinate through it, not over the network, so a strategy without communication can save too. Hosts with separate folders each
-hold their own workers' files. Such a checkpoint *counts* once all hosts have theirs, and the newest that counts is never removed.
+hold their own workers' files. Such a checkpoint counts once all hosts have theirs, and the newest that counts is never removed.
 Files are read by ``torch.load(weights_only=True)``, which runs no code from them.
 
 ::

@@ -1,7 +1,7 @@
 """The batches that ``run.shard()`` gives each process of a script under FSDP.
 
-A step's global batch is divided three times: among the ``world.size`` workers, into a worker's micro-batches (*passes*), and
-among the ``world.shard_group.size`` processes of that worker. Every process computes its own indices, without communication.
+A step's global batch is divided three times: among the ``world.size`` workers, into a worker's micro-batches (passes), and among
+the ``world.shard_group.size`` processes of that worker. Every process computes its own indices, without communication.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,6 +1,6 @@
 """``strategy.inner=fsdp``: FSDP shards a model over the members of a replica group, and each member stays a worker of its own.
 
-A *replica group* is a few workers that train one copy of the model, and ``lane`` is their process group. Begin with
+A replica group is a few workers that train one copy of the model, and ``lane`` is their process group. Begin with
 :func:`attach_sharded`. The step itself is in ``driver/stepping.py``, which calls the methods of :class:`GroupShards`.
 
 Unlike in ``driver/sharded/``, no process gets whole parameters: the strategy's flat vector is a copy of a member's own shards.

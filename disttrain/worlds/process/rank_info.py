@@ -1,7 +1,7 @@
 """Reads this process's rank and world size from the environment variables of torchrun, Kubernetes or `disttrain train`.
 
-Some fields concern only *elastic* runs, which workers may join and leave. There a worker is also called a *site*, and has several
-processes if it shards its model. It finds the run by a *join line*, a text with the run's address and secret.
+Some fields concern only elastic runs. There a worker is a site, and has several processes if it shards its model. It finds the
+run by a join line.
 """
 
 import os

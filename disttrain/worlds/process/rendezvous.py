@@ -1,8 +1,7 @@
 """The rendezvous before gloo connects the workers. It uses the launcher's key-value store, which all of them can reach.
 
 There the workers see who is missing, choose the interface that leads to the other hosts, and test that they reach each other on
-it. `start.py` does this for disttrain's own runs, and :func:`prepare_gloo` for a user's script. The *first host* serves the
-store.
+it. `start.py` does this for disttrain's own runs, and :func:`prepare_gloo` for a user's script. The first host serves the store.
 """
 
 import hashlib

@@ -1,7 +1,7 @@
 """Groups the processes of a run into workers, each of which shards one model by FSDP, and makes their device meshes.
 
-A worker's processes are its *shard group*, and the first of them is its *leader*. A process's *peers* are the processes at its
-local rank in the other workers. With the shard groups [0, 1] and [2, 3], the leaders are 0 and 2, and the peer of 1 is 3.
+Each worker's processes form a shard group. A process's *peers* are the processes with its local rank in the other workers. With
+the shard groups [0, 1] and [2, 3], the leaders are 0 and 2, and the peer of 1 is 3.
 """
 
 from collections.abc import Sequence
