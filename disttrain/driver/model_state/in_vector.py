@@ -155,7 +155,7 @@ class WeightsInVector(WholeWeights):
         self._is_at_the_start = False
         self._loads.state_dicts.forget_writes()
         if self.strategy.replicated:
-            self._overwrites.own = None  # these steps take no new sample, so that of a restore would show them as a load
+            self._overwrites.last_sample = None  # these steps take no new sample, so that of a restore would show them as a load
             return self.strategy.before_step()
         is_due = self._roll_call is not None and (self.strategy.exchange_due or self._also_exchanges(step))
         with self.vector.live(), self._copies.following():
@@ -262,7 +262,7 @@ class WeightsInVector(WholeWeights):
             self._loads.count_as_a_load()
         if not self._loads.take_load():
             return False
-        self._overwrites.own = None  # drops its sample of the old weights, or it would report this load again
+        self._overwrites.last_sample = None  # drops its sample of the old weights, or it would report this load again
         if self._is_at_the_start:
             self._first_fingerprint = self._fingerprint()
         self._restart_from_loaded_weights()

@@ -1,10 +1,12 @@
 """Detects weights that a script has loaded, such as its best ones or those before a loss spike. They must not count as progress.
 
-``load_state_dict`` counts as a load at any time. Other writes, such as ``copy_``, do so only before the first step and after the
-last one. In between they count as training progress, as clamping must: see ``constraints.py``.
-
 A strategy with rounds sends how far the weights have moved, and would take a load for such a move. So ``in_vector.py`` asks the
-classes here, and restarts the strategy after a load.
+three parts of this file, and restarts the strategy after a load:
+
+1. :class:`LoadWatch` finds calls of ``load_state_dict``. They count as a load at any time, if the weights' checksum changes.
+2. :class:`Overwrites` finds other writes, such as ``copy_``, by a sample of each parameter. They count as a load only before the
+   first step and after the last one. In between they count as training progress, as clamping must: see ``constraints.py``.
+3. :func:`written_result` runs at the end. It lets the workers agree on whose loaded weights are the run's result.
 """
 
 from collections.abc import Callable, Sequence
@@ -103,37 +105,40 @@ class LoadWatch:
 class Overwrites:
     """Distinguishes weights that a script has loaded in place after a step from clamped, masked or normalised ones.
 
-    A load changes most entries of some parameter, and is rare: the script has not overwritten that parameter repeatedly of late.
+    A parameter counts as loaded if two things hold. More than half of its sampled entries have changed, which a clamp or a mask
+    rarely does. And it was not overwritten in several recent steps, as a normalised one is.
+
     ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_indices`. Only :meth:`is_a_load` waits for a GPU.
     """
 
     def __init__(self, sample: Callable[[], Tensor]) -> None:
         self.sample = sample
         self._recent_overwrites: Tensor | float = 0.0  # a decaying count for each parameter
-        self.own: Tensor | None = None
+        self.last_sample: Tensor | None = None
         """The sample as the optimizer or the strategy has left it; None if there is none to compare with, as during a step."""
 
     def after_a_move(self) -> None:
         """Samples the weights after the optimizer or the strategy has changed them."""
-        self.own = self.sample()
+        self.last_sample = self.sample()
 
-    def before_step(self, memory: int) -> None:
-        """Counts the parameters that were overwritten since the last step. Each count decays within about ``memory`` steps."""
-        if self.own is not None:
-            self._recent_overwrites = self._recent_overwrites * (1 - 1 / memory) + self._overwritten(self.own)
-            self.own = None
+    def before_step(self, decay_steps: int) -> None:
+        """Counts the parameters that were overwritten since the last step. Each count fades in about ``decay_steps``."""
+        if self.last_sample is not None:
+            self._recent_overwrites = self._recent_overwrites * (1 - 1 / decay_steps) + self._overwritten(self.last_sample)
+            self.last_sample = None
 
     def is_a_load(self) -> bool:
         """Returns whether the script has overwritten a parameter since the last step, and does not do so regularly."""
-        if self.own is None:
+        if self.last_sample is None:
             return False
-        are_loaded = self._overwritten(self.own) & (self._recent_overwrites <= 1)
+        is_rare = self._recent_overwrites <= 1
+        are_loaded = self._overwritten(self.last_sample) & is_rare
         return bool(are_loaded.any())
 
-    def _overwritten(self, own: Tensor) -> Tensor:
-        """Returns for each parameter whether more than half of its sampled entries differ from ``own``."""
+    def _overwritten(self, last_sample: Tensor) -> Tensor:
+        """Returns for each parameter whether more than half of its sampled entries differ from ``last_sample``."""
         now = self.sample()
-        return ((now != own) & ~now.isnan()).sum(1) > SAMPLED // 2
+        return ((now != last_sample) & ~now.isnan()).sum(1) > SAMPLED // 2
 
 
 def sampled_indices(sizes: Sequence[int]) -> tuple[list[int], Tensor]:
@@ -157,7 +162,7 @@ def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
     if not loaders and Written.NOTHING in kinds:
         return None
     checksums = world.gather(torch.tensor([[checksum(x)]], device="cpu")).flatten().tolist()
-    if len(set(checksums)) == 1:
+    if len(set(checksums)) == 1:  # all workers have the same weights already
         return x
     if not loaders:
         return None
@@ -165,10 +170,17 @@ def written_result(world: World, written: Written, x: Tensor) -> Tensor | None:
         logger.warning(f"worker {loaders[0]} has loaded or overwritten its weights after the last step, but not all have. "
                        "Such weights are the result, and not the merged ones; to keep those, call finish() first")  # fmt: skip
     if len({checksums[rank] for rank in loaders}) > 1:
-        share = world.size / len(loaders) if world.rank in loaders else 0.0  # gives the mean over the loaders alone
-        return world.mean(x.to(torch.promote_types(x.dtype, torch.float32)) * share).to(x.dtype)
-    # The first loader sends its weights to the workers that lack them. The others keep their own.
-    source = loaders[0]
+        return _mean_of_the_loaders(world, loaders, x)
+    return _weights_of(loaders[0], world, checksums, x)
+
+
+def _mean_of_the_loaders(world: World, loaders: Sequence[int], x: Tensor) -> Tensor:
+    share = world.size / len(loaders) if world.rank in loaders else 0.0
+    return world.mean(x.to(torch.promote_types(x.dtype, torch.float32)) * share).to(x.dtype)
+
+
+def _weights_of(source: int, world: World, checksums: Sequence[int], x: Tensor) -> Tensor:
+    """Sends the weights of worker ``source`` to the workers whose checksums differ. The others keep their own."""
     senders = [[rank if theirs == checksums[source] else source] for rank, theirs in enumerate(checksums)]
     # On the CPU, because some workers neither send nor receive, and nccl needs all of them in a group's first message.
     return world.exchange(x.cpu(), MixingRound(torch.tensor(senders, device="cpu")))[:, 0].to(x.device)

@@ -5,7 +5,7 @@ parameter, or a slice of its rows, to one process.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +30,22 @@ OTHER_PARALLELISM = (
     "`disttrain attach` before the program's launcher"
 )
 Shards = Mapping[str, Tensor]
+
+
+class _Batch(NamedTuple):
+    """The slices that one all-to-all moves between FSDP's shards and their shard owners.
+
+    Attributes:
+        cuts: for each slice, the axis along which FSDP has sharded it, and how much each process has.
+        shard_owners: for each slice, the rank that keeps it whole.
+        shard_views: for each slice, this process's shard of it.
+        vector_views: views of this process's vector, only for the slices that it owns.
+    """
+
+    cuts: list[Cut]
+    shard_owners: list[int]
+    shard_views: list[Tensor]
+    vector_views: list[Tensor]
 
 
 class ShardedModel:
@@ -84,36 +100,30 @@ class ShardedModel:
 
         ``shards`` replaces the parameters as the source, by tensors of the same shapes, such as their gradients.
         """
-        for cuts, shard_owners, parts, owned in self._batches(slices, x, shards):
-            for view, whole in zip(owned, self.holders.collect(cuts, shard_owners, parts), strict=True):
+        for cuts, shard_owners, shard_views, vector_views in self._batches(slices, x, shards):
+            for view, whole in zip(vector_views, self.holders.collect(cuts, shard_owners, shard_views), strict=True):
                 view.copy_(whole)
 
     def write(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None = None) -> None:
         """Copies ``slices`` back from the shard owners' vectors ``x`` into the shards: the reverse of :meth:`read`."""
         self.reshard()
-        for cuts, shard_owners, parts, owned in self._batches(slices, x, shards):
-            for view, part in zip(parts, self.holders.spread(cuts, shard_owners, owned, x), strict=True):
-                view.copy_(part)
+        for cuts, shard_owners, shard_views, vector_views in self._batches(slices, x, shards):
+            for view, values in zip(shard_views, self.holders.spread(cuts, shard_owners, vector_views, x), strict=True):
+                view.copy_(values)
         if shards is None:
             self.after_writing()
 
-    def _batches(
-        self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None
-    ) -> Iterator[tuple[list[Cut], list[int], list[Tensor], list[Tensor]]]:
-        """Yields four lists for each all-to-all.
-
-        Three have an entry for each slice of the batch: its cut, its shard owner, and a view of this process's shard of it. The
-        fourth has views of ``x``, only for the slices that this process owns.
-        """
+    def _batches(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None) -> Iterator[_Batch]:
+        """Yields the arguments of one all-to-all after another."""
         rank = self.holders.rank
         shards = shards or self.trained
         for batch in in_batches(slices, lambda owned_slice: owned_slice.in_model.numel, MOVED_ENTRIES):
             ranges = [(owned_slice.in_model.name, owned_slice.rows) for owned_slice in batch]
             cuts = [self._cuts[name].of_rows(*rows) for name, rows in ranges]
             shard_owners = [owned_slice.shard_owner for owned_slice in batch]
-            parts = [shard_of(shards[name])[self._cuts[name].rows_at(rank, *rows)] for name, rows in ranges]
-            owned = [owned_slice.at_owner.of(x[0]) for owned_slice in batch if owned_slice.shard_owner == rank]
-            yield cuts, shard_owners, parts, owned
+            shard_views = [shard_of(shards[name])[self._cuts[name].rows_at(rank, *rows)] for name, rows in ranges]
+            vector_views = [owned_slice.at_owner.of(x[0]) for owned_slice in batch if owned_slice.shard_owner == rank]
+            yield _Batch(cuts, shard_owners, shard_views, vector_views)
 
     # --- this process's shards ---------------------------------------------------------------------------------------
 
@@ -144,8 +154,10 @@ def start_from_one_model(module: nn.Module, shard_group: ShardGroup) -> None:
 def refuse_other_parallelism(module: nn.Module) -> None:
     """Raises a UserError if a parameter's mesh has more processes than FSDP uses. A driver would take them for replicas."""
     for fsdp_group in parameter_groups(module):
-        fsdps = getattr(fsdp_group.mesh_info, "shard_mesh_size", 1) * getattr(fsdp_group.mesh_info, "replicate_mesh_size", 1)
-        if any(each.sharded_param.device_mesh.size() > fsdps for each in fsdp_group.fsdp_params):
+        used_by_fsdp = getattr(fsdp_group.mesh_info, "shard_mesh_size", 1) * getattr(
+            fsdp_group.mesh_info, "replicate_mesh_size", 1
+        )
+        if any(each.sharded_param.device_mesh.size() > used_by_fsdp for each in fsdp_group.fsdp_params):
             raise UserError(OTHER_PARALLELISM)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from disttrain.driver.routes.trial_steps import Named, TrialSteps
 from disttrain.driver.sharded.model import ShardedModel
@@ -31,32 +32,29 @@ class TrialStepsOfShards(TrialSteps):
 class ShardedTrialSteps(TrialStepsOfShards):
     """Serves a strategy that has whole parameters at their shard owners. All processes must make the same calls.
 
-    The strategy's tensor for the trial step, ``_late.trial``, is laid out by shard owners. But the step is added to shards, so
-    this class keeps it in ``_own_steps``. The model's ``read`` copies from shards to owners, and ``write`` copies back.
+    The strategy's buffer, ``_late.trial``, is laid out by shard owners. But the step is added to shards, so this class has a
+    second buffer, ``_shard_buffer``. The model's ``read`` copies from shards to owners, and ``write`` copies back.
     """
 
     def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, undo: ExitStack) -> None:
         super().__init__(module, strategy, part.model, undo)
         self._part = part
-        self._own_steps = self._like_the_shards(self._late.trial.dtype)
+        dtype = self._late.trial.dtype
+        self._shard_buffer = {name: torch.zeros_like(shard, dtype=dtype) for name, shard in self._weights().items()}
 
-    def _like_the_shards(self, dtype: torch.dtype) -> dict[str, Tensor]:
-        return {name: torch.zeros_like(shard, dtype=dtype) for name, shard in self._weights().items()}
+    def _buffer(self) -> Named:
+        return self._shard_buffer
 
-    def _steps(self) -> Named:
-        return self._own_steps
-
-    def _own_gradients(self) -> Named:
-        """Fetches this shard group's gradients from the shard owners, whose ``trial`` holds them during the optimizer's step."""
-        shards = self._like_the_shards(self._late.trial.dtype)
-        self._part.model.write(self._part.division.slices, self._late.trial, shards)
-        return shards
+    def _write_trial_step(self, optimizer: Optimizer, factor: Tensor | float, common: Named) -> None:
+        """First fetches the gradients from the shard owners, whose ``trial`` holds them during the optimizer's step."""
+        self._part.model.write(self._part.division.slices, self._late.trial, self._shard_buffer)
+        super()._write_trial_step(optimizer, factor, common)
 
     def settle(self) -> None:
         """Moves the trial step into the strategy's state, for a checkpoint."""
-        self._part.model.read(self._part.division.slices, self._late.trial, self._own_steps)
+        self._part.model.read(self._part.division.slices, self._late.trial, self._shard_buffer)
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Also takes the trial step from the strategy's state."""
         super().restore(saved)
-        self._part.model.write(self._part.division.slices, self._late.trial, self._own_steps)
+        self._part.model.write(self._part.division.slices, self._late.trial, self._shard_buffer)

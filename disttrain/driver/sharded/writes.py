@@ -90,7 +90,7 @@ class ShardWrites:
         script takes in the context keeps the shown values.
         """
         earlier = self._copy()
-        earlier_sample = self._overwrites.own
+        earlier_sample = self._overwrites.last_sample
         show()
         shown = self._copy()
         try:
@@ -99,7 +99,7 @@ class ShardWrites:
         finally:
             if not self.was_loaded:
                 self._put_where_unchanged(earlier, shown)
-            self._overwrites.own = earlier_sample  # the baseline for detecting writes, which show() has replaced
+            self._overwrites.last_sample = earlier_sample  # the baseline for detecting writes, which show() has replaced
 
     def _put_where_unchanged(self, earlier: list[Tensor], shown: list[Tensor]) -> None:
         """Gives the shards their ``earlier`` values, but keeps what the script has written over the ``shown`` ones."""

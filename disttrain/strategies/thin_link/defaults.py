@@ -3,9 +3,10 @@
 AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
 so the outer learning rate is a power of n.
 
-``senders`` is the effective n of an exchange: 1 / Σw² for the workers' weights w. It is fractional if the weights differ.
-``steps`` is the optimizer's kind: ``NORMALISED`` like Adam, or ``ISOTROPIC`` like Muon. *Refined* deltas are sums of steps that
-each worker has made isotropic itself (`refined_steps.py`).
+Each function below returns the outer step for one kind of run. Their arguments share these meanings. ``senders`` is the effective
+n of an exchange: 1 / Σw² for the workers' weights w. It is fractional if the weights differ. ``steps`` is the optimizer's kind:
+``NORMALISED`` like Adam, or ``ISOTROPIC`` like Muon. *Refined* deltas are sums of steps that each worker has made isotropic
+itself (`refined_steps.py`).
 """
 
 from dataclasses import replace
@@ -18,11 +19,12 @@ from disttrain.strategies.optimizer_kind import Steps as Steps
 FEEDBACK = EF14(decay=0.95)
 """The error feedback if the whole model is exchanged at once."""
 FEEDBACK_IN_FRAGMENTS = EF14(decay=0.5)
-"""In a long round, a worker learns again much of what compression has left out. A lasting error would count that twice."""
+"""The error feedback in a run with fragments. In its long rounds, a worker learns again much of what compression has left out. A
+lasting error would count that twice."""
 MOMENTUM_PULL_SHARE = 0.8
 """The share of the way by which `momentum_pull.py` moves a worker's momentum."""
 LR_EXPONENT = 0.35
-"""With the momentum pull, n workers have the outer learning rate n^GROWTH."""
+"""With the momentum pull, n workers have the outer learning rate n^LR_EXPONENT."""
 MOST_OUTER_LR = 2.0
 """The limit of that rate, beyond which training can diverge."""
 MIN_ROUNDS_FOR_LONG_STEPS = 24
@@ -32,6 +34,7 @@ LR_EXPONENT_IN_FRAGMENTS = 0.27
 LR_EXPONENT_IF_ISOTROPIC = 0.6
 """The exponent if the mean is made isotropic (`local_updates/outer_step.py`)."""
 MOST_OUTER_LR_IN_FRAGMENTS = 1.8
+"""The limit of the outer learning rate in a run with fragments."""
 OUTER_MOMENTUM = 0.5
 """The outer momentum in a run with fragments."""
 STRIP_WIDTH = 256
@@ -72,7 +75,7 @@ def for_fragments(senders: float, steps: Steps, period: int, total_steps: int | 
     if senders <= 1:
         return OuterStep(nesterov=True)
     has_many_rounds = total_steps is None or total_steps >= MIN_ROUNDS_FOR_LONG_STEPS * period
-    if senders > MANY_SENDERS - 1 and has_many_rounds and not adapters and steps in LR_AND_MOMENTUM_FOR_MANY:
+    if _are_many(senders) and has_many_rounds and not adapters and steps in LR_AND_MOMENTUM_FOR_MANY:
         return _for_many_senders(senders, steps)
     isotropic = has_many_rounds and steps is Steps.NORMALISED
     exponent = LR_EXPONENT_IF_ISOTROPIC if isotropic else LR_EXPONENT_IN_FRAGMENTS
@@ -86,12 +89,17 @@ def for_refined(senders: float, period: int, total_steps: int | None, adapters: 
 
     Without a momentum, they tolerate a higher rate.
     """
-    if not 1 < senders <= MANY_SENDERS - 1:
+    if senders <= 1 or _are_many(senders):
         return for_fragments(senders, Steps.NORMALISED, period, total_steps, adapters)
     outer = for_fragments(senders, Steps.ISOTROPIC, period, total_steps, adapters)
     if not outer.momentum:
         return replace(outer, lr=min(max(senders, 2) ** LR_EXPONENT_IF_ISOTROPIC, MOST_OUTER_LR_IN_FRAGMENTS))
     return replace(outer, isotropic=True, strip_width=STRIP_WIDTH) if period <= MAX_PERIOD_FOR_ISOTROPIC else outer
+
+
+def _are_many(senders: float) -> bool:
+    """Eight workers of slightly unequal weights have an effective number between seven and eight, and count as many too."""
+    return senders > MANY_SENDERS - 1
 
 
 def _for_many_senders(senders: float, steps: Steps) -> OuterStep:
