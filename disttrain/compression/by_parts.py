@@ -7,8 +7,8 @@ as all of a message's stacks are there, it passes three stages:
 2. It averages that part with the processes with its local rank in the other hosts, in a job of the lane between them.
 3. The processes gather the results, and write them over the gradients.
 
-A message's third stage waits until the next message has begun its second. So the link stays busy while a host works inside,
-and a GPU codes one message while another is on the link.
+A message's third stage waits until the next message has begun its second. So the link stays busy while a host works inside, and a
+GPU compresses one message while another is on the link.
 """
 
 from abc import ABC, abstractmethod
@@ -22,7 +22,7 @@ from torch import Tensor
 from disttrain.compression.stacks import MessagePlan, Stack
 from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterSlice
-from disttrain.worlds.part_owners import PartOwners
+from disttrain.worlds.group_lanes import GroupLanes
 from disttrain.worlds.world import InFlight
 
 Across = Callable[[int, Sequence[ParameterSlice], Sequence[Tensor], bool], Sequence[Tensor]]
@@ -40,18 +40,18 @@ class _SentMessage(NamedTuple):
 
     stacks: list[Stack]
     gradients: Gradients  # its means will overwrite them
-    flights: dict[int, InFlight]  # the job of each local rank
+    jobs: dict[int, InFlight]  # the job of each local rank
 
 
 class MessagePipeline(ABC):
     """Exchanges the gradients of one step after another. All processes must make the same calls, from one job at a time.
 
-    A subclass has the stages. A message's ``number`` is its index in ``stacking.messages``.
+    A subclass has the stages. A message's ``number`` is its index in ``plan.messages``.
     """
 
-    def __init__(self, stacking: MessagePlan) -> None:
-        self._stacking = stacking
-        self._params = [{segment.param for stack in message for segment in stack.segments} for message in stacking.messages]
+    def __init__(self, plan: MessagePlan) -> None:
+        self._plan = plan
+        self._params = [{segment.param for stack in message for segment in stack.segments} for message in plan.messages]
         self._messages_of: dict[str, list[int]] = {}  # by a parameter's name; a large one is in several messages
         for number, params in enumerate(self._params):
             for param in params:
@@ -104,7 +104,7 @@ class MessagePipeline(ABC):
         copies = {param.name: self._copy_or_zeros(param, like) for param in self._params[number]}
         self._send(number, copies, is_complete=False)
         self._finish_message()
-        for stack in self._stacking.messages[number]:
+        for stack in self._plan.messages[number]:
             for segment in stack.segments:
                 name = segment.param.name
                 if name in means:
@@ -117,22 +117,22 @@ class MessagePipeline(ABC):
 
     def _send(self, number: int, gradients: Gradients, is_complete: bool = True) -> None:
         """Runs a message's first stage, starts its second, and only then finishes the message before it."""
-        message = self._stacking.messages[number]
-        flights = self._start(message, gradients, is_complete)
+        message = self._plan.messages[number]
+        jobs = self._start(message, gradients, is_complete)
         self._finish_message()
-        self._in_flight = _SentMessage(message, gradients, flights)
+        self._in_flight = _SentMessage(message, gradients, jobs)
 
     def _finish_message(self) -> None:
         """Waits for the message in flight, and runs its third stage."""
         if self._in_flight is None:
             return
-        message, gradients, flights = self._in_flight
+        message, gradients, jobs = self._in_flight
         self._in_flight = None
         with ExitStack() as reading:
             self._write(
                 message,
                 gradients,
-                {local_rank: reading.enter_context(flight.borrowed()) for local_rank, flight in flights.items()},
+                {local_rank: reading.enter_context(job.borrowed()) for local_rank, job in jobs.items()},
             )
 
     @abstractmethod
@@ -145,26 +145,26 @@ class MessagePipeline(ABC):
 
 
 class ByParts(MessagePipeline):
-    """Lets the function ``across`` average each process's parts. ``owners`` has the lanes inside this host and to the others."""
+    """Reduce-scatters inside the host, lets the function ``across`` average each part between the hosts, and all-gathers."""
 
-    def __init__(self, owners: PartOwners, stacking: MessagePlan, across: Across) -> None:
-        super().__init__(stacking)
-        self._owners = owners
+    def __init__(self, group_lanes: GroupLanes, plan: MessagePlan, across: Across) -> None:
+        super().__init__(plan)
+        self._group_lanes = group_lanes
         self._across = across
-        self._parts = {param.name: param for param in stacking.part_layout.params}
+        self._parts = {param.name: param for param in plan.part_layout.params}
 
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
-        means = self._owners.scatter_mean([self._stacking.parts(stack).cut(stack.read(gradients)) for stack in message])
+        means = self._group_lanes.scatter_mean([self._plan.parts(stack).cut(stack.read(gradients)) for stack in message])
         params = [self._parts[stack.name] for stack in message]
-        lanes = self._owners.across
+        lanes = self._group_lanes.across
         return {
-            local_rank: lanes[local_rank].start_beside(self._across, local_rank, params, means[local_rank], is_complete)
+            local_rank: lanes[local_rank].start_overlapping(self._across, local_rank, params, means[local_rank], is_complete)
             for local_rank in lanes
         }
 
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
-        for stack, parts in zip(message, self._owners.gather(results), strict=True):
-            stack.write(gradients, self._stacking.parts(stack).join(parts))
+        for stack, parts in zip(message, self._group_lanes.gather(results), strict=True):
+            stack.write(gradients, self._plan.parts(stack).join(parts))
 
 
 class OnCopies(ByParts):
@@ -175,4 +175,4 @@ class OnCopies(ByParts):
             params = [self._parts[stack.name] for stack in message]
             return self._across(0, params, [stack.copy_of(gradients) for stack in message], is_complete)
 
-        return {0: self._owners.across[0].start_beside(average_copies)}
+        return {0: self._group_lanes.across[0].start_overlapping(average_copies)}

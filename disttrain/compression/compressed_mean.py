@@ -49,10 +49,10 @@ from disttrain.compression.quantize import Int8
 from disttrain.compression.reducers import (
     SERVER_ERROR,
     AllReduce,
-    Delivery,
     Exchange,
     Gather,
-    Proposal,
+    ReduceRequest,
+    ReduceResult,
     TwoPhase,
     statuses_are_finite,
 )
@@ -63,7 +63,7 @@ from disttrain.compression.vector_passes import fill_, fresh_zeros, is_zero
 from disttrain.core import random
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.worlds.messages import PLAIN, Attendance, Header
+from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World
 
@@ -238,14 +238,14 @@ class CompressedMean:
         into: Tensor | None = None,
     ) -> tuple[list[Tensor], Tensor]:
         """Returns the means of vectors that count equally, and whether all were finite: see :meth:`exchange_update`."""
-        return self.exchange_update(lane, params, vectors, PLAIN, may_be_unused, into)[:2]
+        return self.exchange_update(lane, params, vectors, EMPTY_HEADER, may_be_unused, into)[:2]
 
     def exchange_update(
         self,
         lane: World,
         params: Sequence[ParameterSlice],
         vectors: Sequence[Tensor],
-        header: Header = PLAIN,
+        header: Header = EMPTY_HEADER,
         may_be_unused: bool = False,
         into: Tensor | None = None,
         overwrites: bool = False,
@@ -271,13 +271,13 @@ class CompressedMean:
         groups = alike(params, vectors)  # pairs of c parameters of one shape, and their stacked vectors [c, L, d]
         use_masks = self._find_used(lane, groups, may_be_unused)
 
-        proposals = [self._propose(group, x, into, overwrites, is_weight_known=header.work is None) for group, x in groups]
-        deliveries = self._run(self.exchange, lane, proposals, header)
+        requests = [self._propose(group, x, into, overwrites, is_weight_known=header.work is None) for group, x in groups]
+        results = self._run(self.exchange, lane, requests, header)
 
         means: dict[str, Tensor] = {}
         least_statuses = []
         attendance = lane.everybody(Weights(lane.size))
-        for (group, x), used, proposal, received in zip(groups, use_masks, proposals, deliveries, strict=True):
+        for (group, x), used, request, received in zip(groups, use_masks, requests, results, strict=True):
             attendance = received.attendance or attendance
             if not attendance.contributors:
                 return self._without_a_mean(vectors, attendance)
@@ -286,14 +286,14 @@ class CompressedMean:
                 received = without_idle(received, x, idle_rows)
             is_kept = self._is_kept(received) if is_final else _none_kept(x.device)
             if self.is_stateless:
-                mean = received.decode_mean(proposal.into)
+                mean = received.decode_mean(request.into)
             else:
-                mean = self._step.accept(group, proposal, received, is_kept, used)
+                mean = self._step.accept(group, request, received, is_kept, used)
             least_statuses.append(received.least_status)
             if mean is x and len(group) == 1:  # the mean has overwritten the caller's vector
                 means[group[0].name] = given[group[0].name]
             else:
-                is_in_place = mean is proposal.into
+                is_in_place = mean is request.into
                 means |= _unstacked(group, mean, copy_to=None if is_in_place else into)
         if weights is not None:
             attendance = replace(attendance, weights=weights)
@@ -316,7 +316,7 @@ class CompressedMean:
 
     def _propose(
         self, params: Sequence[ParameterSlice], g: Tensor, into: Tensor | None, overwrites: bool, is_weight_known: bool
-    ) -> Proposal:
+    ) -> ReduceRequest:
         """Applies the feedback to the stacked vectors ``g [c, L, d]``, and chooses the memory for their mean.
 
         Piggybacked work gives a worker's weight only after the exchange. If that is 0, ``without_idle`` reads ``g`` again. So
@@ -328,7 +328,9 @@ class CompressedMean:
         keys = self._keys(params, g.device)
         mean_fits_in_g = into is None and may_overwrite and g.shape[1] == 1
         mean_memory = g if mean_fits_in_g else _view_in(into, params)
-        plain = Proposal(params[0], g, old, new={}, keys=keys, into=mean_memory, is_spike_free=self._are_spike_free(params, g))
+        plain = ReduceRequest(
+            params[0], g, old, new={}, keys=keys, into=mean_memory, is_spike_free=self._are_spike_free(params, g)
+        )
         if self.is_stateless:
             return plain
         return self._step.propose(params, plain, may_overwrite, is_weight_known, self.holds_errors)
@@ -343,18 +345,18 @@ class CompressedMean:
         own = [draw_keys(self.seed, self._numbers[param.name], int(self.exchanges), self.world.ids) for param in params]
         return torch.stack(own).to(device, non_blocking=True)
 
-    def _run(self, exchange: Exchange, lane: World, proposals: Sequence[Proposal], header: Header) -> Iterable[Delivery]:
+    def _run(self, exchange: Exchange, lane: World, requests: Sequence[ReduceRequest], header: Header) -> Iterable[ReduceResult]:
         """Runs an exchange. If its payloads cannot mark spikes, a small extra all-reduce finds that out."""
-        spike_free_here = [proposal.is_spike_free for proposal in proposals if proposal.is_spike_free is not None]
+        spike_free_here = [request.is_spike_free for request in requests if request.is_spike_free is not None]
         if not spike_free_here or exchange.marks_payloads:
-            return exchange.run(lane, proposals, header)
-        unmarked = [replace(proposal, is_spike_free=None) for proposal in proposals]
-        deliveries = list(exchange.run(lane, unmarked, header))  # a generator communicates only when it is read
+            return exchange.run(lane, requests, header)
+        unmarked = [replace(request, is_spike_free=None) for request in requests]
+        results = list(exchange.run(lane, unmarked, header))  # a generator communicates only when it is read
         if self._is_relayed:  # a relay cannot carry that all-reduce, so no finite gradient counts as a spike
-            return [each._replace(least_status=NO_SPIKE * each.least_status.clamp(max=FINITE)) for each in deliveries]
-        return _with_spikes_marked(lane, deliveries, spike_free_here)
+            return [each._replace(least_status=NO_SPIKE * each.least_status.clamp(max=FINITE)) for each in results]
+        return _with_spikes_marked(lane, results, spike_free_here)
 
-    def _is_kept(self, received: Delivery) -> Tensor | None:
+    def _is_kept(self, received: ReduceResult) -> Tensor | None:
         """Returns booleans ``[c, 1, 1, 1]``: whether each parameter's new states are stored. None stands for all."""
         return None if self._guard is None else (received.least_status == NO_SPIKE).view(-1, 1, 1, 1)
 
@@ -368,26 +370,26 @@ class CompressedMean:
         return self.exchange_plainly(lane, params, vectors)[:2]
 
     def exchange_plainly(
-        self, lane: World, params: Sequence[ParameterSlice], vectors: Sequence[Tensor], header: Header = PLAIN
+        self, lane: World, params: Sequence[ParameterSlice], vectors: Sequence[Tensor], header: Header = EMPTY_HEADER
     ) -> Means:
         """Like :meth:`exchange_update`, without compression. The feedback's states begin from these means."""
         given = dict(zip(params, vectors, strict=True))
         order = list(params)
         if self._is_relayed:  # a relay takes the message apart, and expects the order of `codecs.py`
             order = [params[number] for numbers in by_shape(params) for number in numbers]
-        proposals = []
+        requests = []
         for param in order:
             g = given[param][None]
-            proposals.append(Proposal(param, g, old={}, new={}, is_spike_free=self._are_spike_free([param], g)))
-        results = list(self._run(AllReduce(), lane, proposals, header))
+            requests.append(ReduceRequest(param, g, old={}, new={}, is_spike_free=self._are_spike_free([param], g)))
+        results = list(self._run(AllReduce(), lane, requests, header))
         attendance = results[0].attendance
         means = {}
         assert attendance is not None
         if not attendance.contributors:
             return self._without_a_mean(vectors, attendance)
-        for param, proposal, received in zip(order, proposals, results, strict=True):
+        for param, request, received in zip(order, requests, results, strict=True):
             mean = received.decode_mean(None)  # None: no memory is offered for the result
-            self._start_states(param, proposal.x, mean, self._is_kept(received))
+            self._start_states(param, request.x, mean, self._is_kept(received))
             means[param] = mean[0].clone()
         return Means([means[param] for param in params], statuses_are_finite([each.least_status for each in results]), attendance)
 
@@ -526,14 +528,14 @@ def draw_keys(seed: int, parameter: int, exchange: int, workers: Tensor) -> Tens
     return random.key(random.key(seed, random.Stream.COMPRESSION, parameter), random.Stream.COMPRESSION, exchange, workers)
 
 
-def _with_spikes_marked(lane: World, deliveries: Sequence[Delivery], spike_free_here: list[Tensor]) -> list[Delivery]:
+def _with_spikes_marked(lane: World, results: Sequence[ReduceResult], spike_free_here: list[Tensor]) -> list[ReduceResult]:
     """All-reduces ``spike_free_here``, and gives the status ``NO_SPIKE`` to finite parameters that have no spike anywhere."""
     share_of_spikes = lane.mean((~torch.cat(spike_free_here)).T.float())[0]
     spike_free_everywhere = (share_of_spikes == 0).split([len(flags) for flags in spike_free_here])
     marked = []
-    for delivery, is_spike_free in zip(deliveries, spike_free_everywhere, strict=True):
-        least_status = delivery.least_status.clamp(max=FINITE) * (1 + is_spike_free.byte())  # NO_SPIKE is twice FINITE
-        marked.append(delivery._replace(least_status=least_status))
+    for result, is_spike_free in zip(results, spike_free_everywhere, strict=True):
+        least_status = result.least_status.clamp(max=FINITE) * (1 + is_spike_free.byte())  # NO_SPIKE is twice FINITE
+        marked.append(result._replace(least_status=least_status))
     return marked
 
 

@@ -8,8 +8,8 @@
 
 To save memory, the gradient, the new error and the mean may use one tensor in turn. So the order of the writes matters.
 
-`reducers.py` defines the ``Proposal`` that is sent, and the ``Delivery`` that comes back. A rule's ``local`` kinds have a row for
-each worker, and its ``shared`` ones are equal on all.
+`reducers.py` defines the ``ReduceRequest`` that is sent, and the ``ReduceResult`` that comes back. A rule's ``local`` kinds have
+a row for each worker, and its ``shared`` ones are equal on all.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +24,7 @@ from disttrain.compression.compact_error import COMPACT_ERROR, COMPACT_KINDS, Co
 from disttrain.compression.error_feedback import Exchanged, Feedback, NoFeedback, State
 from disttrain.compression.feedback_states import FeedbackStates, NewStates, States
 from disttrain.compression.held_errors import without_resting
-from disttrain.compression.reducers import SERVER_ERROR, Delivery, Exchange, Proposal, statuses_are_finite
+from disttrain.compression.reducers import SERVER_ERROR, Exchange, ReduceRequest, ReduceResult, statuses_are_finite
 from disttrain.compression.vector_passes import may_be_any
 from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.world import World
@@ -42,9 +42,14 @@ class FeedbackStep:
     dtype: torch.dtype
 
     def propose(
-        self, params: Sequence[ParameterSlice], plain: Proposal, may_overwrite: bool, is_weight_known: bool, holds_errors: bool
-    ) -> Proposal:
-        """Returns a ``plain`` proposal of gradients with the rule applied, and with memory for the new states.
+        self,
+        params: Sequence[ParameterSlice],
+        plain: ReduceRequest,
+        may_overwrite: bool,
+        is_weight_known: bool,
+        holds_errors: bool,
+    ) -> ReduceRequest:
+        """Returns a ``plain`` request of gradients with the rule applied, and with memory for the new states.
 
         Args:
             may_overwrite: whether the gradients' memory may be reused.
@@ -67,7 +72,7 @@ class FeedbackStep:
         return replace(plain, x=self.feedback.propose(g, old, new), new=new, hold_back=hold_back)
 
     def _fuses(self, param: ParameterSlice) -> bool:
-        """Whether the compressor applies the rule itself, in the passes in which it codes this parameter."""
+        """Whether the compressor applies the rule itself, in the passes in which it encodes this parameter."""
         has_a_recurrence = self.feedback.recurrence is not None
         return has_a_recurrence and self.dtype == torch.float32 and self.exchange.can_fuse(param, self.world.size)
 
@@ -85,8 +90,8 @@ class FeedbackStep:
     def accept(
         self,
         params: Sequence[ParameterSlice],
-        proposal: Proposal,
-        received: Delivery,
+        request: ReduceRequest,
+        received: ReduceResult,
         is_kept: Tensor | None,
         used: Tensor | None,
     ) -> Tensor:
@@ -97,36 +102,36 @@ class FeedbackStep:
         """
         if used is not None and not may_be_any(~used):
             used = None
-        store = partial(self._store, params, proposal.old, _both(is_kept, used))
-        if proposal.fused:
-            mean = self._commit_fused(proposal, received, store)
+        store = partial(self._store, params, request.old, _both(is_kept, used))
+        if request.fused:
+            mean = self._commit_fused(request, received, store)
         else:
-            mean = self._commit(proposal, received)
-            store(proposal.new)
+            mean = self._commit(request, received)
+            store(request.new)
         if used is not None:
             mean.unflatten(-1, (used.shape[2], -1)).masked_fill_(~used, 0)
         return mean
 
-    def _commit(self, proposal: Proposal, received: Delivery) -> Tensor:
-        """Completes the proposal's new states, and returns the optimizer's gradients."""
+    def _commit(self, request: ReduceRequest, received: ReduceResult) -> Tensor:
+        """Completes the request's new states, and returns the optimizer's gradients."""
         rule = self.feedback
-        if isinstance(rule, CompactEF14):  # first, because the mean may overwrite the proposal
-            received.add_own_(proposal.x, scale=-1.0)
-            store_error_(proposal.new[COMPACT_ERROR], proposal.x, proposal.param.shape, self.compressor)
-        mean = received.decode_mean(proposal.into)
+        if isinstance(rule, CompactEF14):  # first, because the mean may overwrite the request
+            received.add_own_(request.x, scale=-1.0)
+            store_error_(request.new[COMPACT_ERROR], request.x, request.param.shape, self.compressor)
+        mean = received.decode_mean(request.into)
         # These rules' commit() only returns the mean, unless a user's subclass overrides it.
         if isinstance(rule, NoFeedback | CompactEF14) and is_built_in(rule):
             return mean
         finite = statuses_are_finite([received.least_status])
-        return rule.commit(Exchanged(mean, finite, received.add_own_, received.attendance), proposal.old, proposal.new)
+        return rule.commit(Exchanged(mean, finite, received.add_own_, received.attendance), request.old, request.new)
 
-    def _commit_fused(self, proposal: Proposal, received: Delivery, store: Callable[[State], None]) -> Tensor:
+    def _commit_fused(self, request: ReduceRequest, received: ReduceResult, store: Callable[[State], None]) -> Tensor:
         """Like :meth:`_commit`, if the compressor has written the rule's local states. Also stores all new states."""
         rule = self.feedback
-        store({kind: proposal.new[kind] for kind in rule.local})  # first, because the mean may overwrite the new error
-        mean = received.decode_mean(proposal.into)
-        new = dict.fromkeys(rule.shared, mean) | dict(proposal.new)  # a shared state without memory takes the mean's
-        mean = rule.commit_fused(mean, proposal.old, new)
+        store({kind: request.new[kind] for kind in rule.local})  # first, because the mean may overwrite the new error
+        mean = received.decode_mean(request.into)
+        new = dict.fromkeys(rule.shared, mean) | dict(request.new)  # a shared state without memory takes the mean's
+        mean = rule.commit_fused(mean, request.old, new)
         store({kind: state for kind, state in new.items() if kind not in rule.local})
         return mean
 
@@ -164,7 +169,7 @@ def _both(first: Tensor | None, second: Tensor | None) -> Tensor | None:
     return first & second
 
 
-def without_idle(result: Delivery, x: Tensor, idle: Sequence[int]) -> Delivery:
+def without_idle(result: ReduceResult, x: Tensor, idle: Sequence[int]) -> ReduceResult:
     """Corrects a result for the ``idle`` rows: the workers of weight 0, whose payloads have counted for nothing.
 
     For these, ``add_own_`` uses their gradients in ``x [c, L, d]`` in place of their payloads. So a rule takes the gradient out

@@ -30,8 +30,8 @@ from disttrain.compression.tiles.in_place import MeanInPlace
 from disttrain.compression.tiles.plan import Tiling
 from disttrain.compression.tiles.stack import TileStack
 from disttrain.core.parameters import Layout, ParameterSlice
+from disttrain.worlds.group_lanes import GroupLanes
 from disttrain.worlds.messages import Attendance, Header
-from disttrain.worlds.part_owners import PartOwners
 from disttrain.worlds.parts import Parts
 
 
@@ -132,11 +132,11 @@ def group_wire_bytes(config: CompressedMeanConfig, layout: Layout, group_size: i
 
 
 class GroupedMean:
-    """Averages gradients by :attr:`by_parts`, and keeps the states. All workers count equally.
+    """Averages gradients by :attr:`pipeline`, and keeps the states. All workers count equally.
 
-    A real process has one local rank in its group, and a simulation has all. ``owners`` has the lanes of ``owners.number``
-    groups, with ``owners.size`` processes each. The strategy uses this class in place of a :class:`CompressedMean`, so the
-    members for committing and for checkpoints have the same names.
+    A real process has one local rank in its group, and a simulation has all. ``group_lanes`` has the lanes of
+    ``group_lanes.num_groups`` groups, with ``group_lanes.size`` processes each. The strategy uses this class in place of a
+    :class:`CompressedMean`, so the members for committing and for checkpoints have the same names.
 
     Attributes:
         options: the caller sets them before the first gradients of a step.
@@ -147,45 +147,47 @@ class GroupedMean:
     def __init__(
         self,
         config: CompressedMeanConfig,
-        owners: PartOwners,
+        group_lanes: GroupLanes,
         layout: Layout,
         whole: Layout,
         x: Tensor,
         seed: int,
         packing: Packing,
     ) -> None:
-        self._owners = owners
+        self._group_lanes = group_lanes
         self._layout = layout
         self._device = x.device
-        self.stacking, exchange = _planned(config, layout, whole, owners.size, owners.num_parts, owners.number, packing)
-        config = _for_the_stacks(config, self.stacking)
-        self.means = {local_rank: CompressedMean(config) for local_rank in owners.across}
+        self.plan, exchange = _planned(
+            config, layout, whole, group_lanes.size, group_lanes.num_parts, group_lanes.num_groups, packing
+        )
+        config = _for_the_stacks(config, self.plan)
+        self.means = {local_rank: CompressedMean(config) for local_rank in group_lanes.across}
         for local_rank, mean in self.means.items():
-            sizes = {stack.name: stack.sizes_in_a_part(self.stacking.parts(stack), local_rank) for stack in self.stacking.stacks}
+            sizes = {stack.name: stack.sizes_in_a_part(self.plan.parts(stack), local_rank) for stack in self.plan.stacks}
             mean.begin(
-                self.stacking.part_layout, owners.across[local_rank], x.dtype, x.device, seed, exchange=exchange, joined=sizes
+                self.plan.part_layout, group_lanes.across[local_rank], x.dtype, x.device, seed, exchange=exchange, joined=sizes
             )
         self._first = next(iter(self.means.values()))  # answers what is equal at all local ranks
         # For each local rank and message, whether its latest exchange was finite. A message goes by the name of its first stack.
         self._finite: dict[int, dict[str, Tensor]] = {local_rank: {} for local_rank in self.means}
-        self._has_copies = packing is Packing.TILES and owners.num_parts == 1
-        self._by_parts = (OnCopies if self._has_copies else ByParts)(owners, self.stacking, self._across)
+        self._has_copies = packing is Packing.TILES and group_lanes.num_parts == 1
+        self._by_parts = (OnCopies if self._has_copies else ByParts)(group_lanes, self.plan, self._across)
         self._in_place: MeanInPlace | None = None
         if packing is Packing.TILES:
             self._prepare_kernels(x)
-            if owners.num_parts == 1 and self._first.is_stateless:
+            if group_lanes.num_parts == 1 and self._first.is_stateless:
                 has_two_phases = isinstance(exchange, TwoPhase)
-                self._in_place = MeanInPlace(owners.across[0], self.stacking, config.compressor, has_two_phases, self._finite[0])
+                self._in_place = MeanInPlace(group_lanes.across[0], self.plan, config.compressor, has_two_phases, self._finite[0])
 
     def _prepare_kernels(self, x: Tensor) -> None:
         rule = self._first.feedback
-        geometries = [stack.geometry for stack in self.stacking.stacks if isinstance(stack, TileStack)]
+        geometries = [stack.geometry for stack in self.plan.stacks if isinstance(stack, TileStack)]
         if isinstance(rule, CompactEF14):
             geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
         on_gpu.prepare(x.device, geometries, x.dtype, rule.local if rule.recurrence is not None else ())
 
     @property
-    def by_parts(self) -> MessagePipeline:
+    def pipeline(self) -> MessagePipeline:
         """The pipeline for this step's gradients."""
         return self._in_place if self._in_place is not None and self.options.is_compressed else self._by_parts
 
@@ -194,7 +196,7 @@ class GroupedMean:
     ) -> Sequence[Tensor]:
         """Averages one local rank's parts over the groups. It runs as a job of the lane between them."""
         mean = self.means[local_rank]
-        lane = self._owners.across[local_rank]
+        lane = self._group_lanes.across[local_rank]
         is_compressed, may_be_unused, scale = self.options
         widened = [part.to(mean.dtype) for part in own]
         vectors = widened if scale is None else [part / scale for part in widened]
@@ -215,7 +217,7 @@ class GroupedMean:
         """Returns whether the step's gradients were finite in all parts. All processes must call it after the last message."""
         true = torch.ones((), dtype=torch.bool, device=self._device)
         flags = {local_rank: torch.stack([true, *by_message.values()]).all() for local_rank, by_message in self._finite.items()}
-        return self._owners.holds_for_all(flags) if self._owners.inside else flags[0]
+        return self._group_lanes.all_true(flags) if self._group_lanes.inside else flags[0]
 
     def commit(self, header: Header, attendance: Attendance) -> None:
         """Ends a finite step. The arguments are not needed, because groups are fixed, and nobody is left out."""
@@ -229,7 +231,7 @@ class GroupedMean:
     @property
     def wire_bytes(self) -> int:
         """The bytes that a group sends to the others."""
-        return self._owners.size * self._first.wire_bytes
+        return self._group_lanes.size * self._first.wire_bytes
 
     @property
     def description(self) -> str:
@@ -251,7 +253,7 @@ class GroupedMean:
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Resumes with another number of groups, but the same stacks. ``saved`` has each earlier worker's states, by rank."""
         for local_rank, mean in self.means.items():
-            peers = [without_index(each) for each in saved[local_rank :: self._owners.size]]
+            peers = [without_index(each) for each in saved[local_rank :: self._group_lanes.size]]
             for kind in mean.memory.now.keys() - set(mean.local_kinds):  # these are equal among the peers
                 mean.memory.now[kind].copy_(peers[0][kind])
             mean.adopt(peers)
@@ -264,8 +266,8 @@ class GroupedMean:
         """Gives each local rank its part of ``states [1, entries]``, by kind and by parameter. Server errors are left out."""
         for kind in states.keys() & self._first.memory.now.keys() - {SERVER_ERROR}:
             vectors = states[kind]
-            for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
-                cut_up = self.stacking.parts(stack).cut(stack.read(vectors))
+            for stack, part in zip(self.plan.stacks, self.plan.part_layout.params, strict=True):
+                cut_up = self.plan.parts(stack).cut(stack.read(vectors))
                 for local_rank, mean in self.means.items():
                     mean.memory.of(part)[kind].copy_(cut_up[:, local_rank])
 
@@ -274,7 +276,7 @@ class GroupedMean:
     def _by_parameter(self, state: Tensor) -> States:
         """Copies each parameter's entries out of a ``state``. A sharded process does not cut its stacks into parts."""
         copies = {param.name: state.new_empty(len(state), param.numel, device="cpu") for param in self._layout.params}
-        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
+        for stack, part in zip(self.plan.stacks, self.plan.part_layout.params, strict=True):
             stack.write(copies, part.flat(state).cpu())
         return copies
 
@@ -291,29 +293,29 @@ class GroupedMean:
 
     def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         """Restores the servers' errors of :meth:`states_by_parameter`, after the other states. The stacks may have changed."""
-        spread = torch.zeros(1, self.stacking.part_layout.d, dtype=self._first.dtype, device="cpu")
-        for stack, part in zip(self.stacking.stacks, self.stacking.part_layout.params, strict=True):
+        spread = torch.zeros(1, self.plan.part_layout.d, dtype=self._first.dtype, device="cpu")
+        for stack, part in zip(self.plan.stacks, self.plan.part_layout.params, strict=True):
             part.flat(spread).copy_(stack.read(errors))
         self._first.server_errors.restore(spread)
 
 
 def whole_states(
-    saved: Sequence[Mapping[str, Tensor]], config: CompressedMeanConfig, layout: Layout, stacking: MessagePlan
+    saved: Sequence[Mapping[str, Tensor]], config: CompressedMeanConfig, layout: Layout, plan: MessagePlan
 ) -> States:
-    """Joins the states that workers have ``saved`` for the parts of a ``stacking``, and averages them over the groups.
+    """Joins the states that workers have ``saved`` for the parts of a ``plan``, and averages them over the groups.
 
     The results ``[1, numel]`` have one parameter after another, so a run with any groups can resume from them. Under rules like
     EF21 (``rule.means``), each worker's estimate becomes the mean estimate. Under others, the server errors are added to the
     error.
     """
     rule = config.feedback
-    compressor = _for_the_stacks(config, stacking).compressor
-    group_size = stacking.num_parts
-    params = stacking.part_layout.params
+    compressor = _for_the_stacks(config, plan).compressor
+    group_size = plan.num_parts
+    params = plan.part_layout.params
     workers = [without_index(states) for states in saved]
 
     def of_all_workers(kind: str) -> Tensor:
-        """Returns ``[groups, local_ranks, entries]``."""
+        """Returns ``[groups, local ranks, entries]``."""
         return torch.cat([states[kind] for states in workers]).unflatten(0, (-1, group_size))
 
     kinds = [kind for kind in rule.local + rule.shared if kind not in rule.means and not is_expendable(kind)]
@@ -326,8 +328,8 @@ def whole_states(
     wholes = {kind: state.new_empty(1, layout.numel) for kind, state in by_local_rank.items()}
     for kind, whole in wholes.items():
         vectors = _by_name(layout, whole)
-        for stack, part in zip(stacking.stacks, params, strict=True):
-            stack.write(vectors, stacking.parts(stack).join(part.flat(by_local_rank[kind])[None]))
+        for stack, part in zip(plan.stacks, params, strict=True):
+            stack.write(vectors, plan.parts(stack).join(part.flat(by_local_rank[kind])[None]))
     return wholes | {own: wholes[shared] for own, shared in rule.means.items() if shared in wholes}
 
 

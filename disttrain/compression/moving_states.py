@@ -20,7 +20,7 @@ from disttrain.compression.grouped_mean import GroupedMean
 from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.compression.stacks import MessagePlan, Stack, Stacking
 from disttrain.core.parameters import ParameterSlice
-from disttrain.worlds.part_owners import PartOwners
+from disttrain.worlds.group_lanes import GroupLanes
 
 SERVERS_KINDS = (SERVER_ERROR, COMPACT_SERVER_ERROR)
 
@@ -31,14 +31,14 @@ class LaidOutStates(NamedTuple):
     plan: MessagePlan
     means: Mapping[int, CompressedMean]
     params: Mapping[str, ParameterSlice]
-    owners: PartOwners
+    group_lanes: GroupLanes
 
     @classmethod
-    def of(cls, mean: CompressedMean | GroupedMean, owners: PartOwners) -> "LaidOutStates":
+    def of(cls, mean: CompressedMean | GroupedMean, group_lanes: GroupLanes) -> "LaidOutStates":
         if isinstance(mean, GroupedMean):
-            return cls(mean.stacking, mean.means, {param.name: param for param in mean.stacking.part_layout.params}, owners)
+            return cls(mean.plan, mean.means, {param.name: param for param in mean.plan.part_layout.params}, group_lanes)
         each_alone = Stacking(mean.layout, lambda _: None, num_parts=1, num_servers=1)
-        return cls(each_alone, {0: mean}, {param.name: param for param in mean.layout.params}, owners)
+        return cls(each_alone, {0: mean}, {param.name: param for param in mean.layout.params}, group_lanes)
 
     def offload(self) -> None:
         """Moves the states to the CPU, so that a GPU never holds both layouts."""
@@ -48,20 +48,20 @@ class LaidOutStates(NamedTuple):
     def read(self, stack: Stack, kind: str, device: torch.device) -> Tensor:
         """Returns a whole stack's state as floats ``[rows, entries]``."""
         own = torch.stack([self._read_part(stack, kind, local_rank, device) for local_rank in self.means], dim=1)
-        parts = own if len(self.means) == self.plan.num_parts else self.owners.inside[0].gather(own[:, 0])
+        parts = own if len(self.means) == self.plan.num_parts else self.group_lanes.inside[0].gather(own[:, 0])
         return self.plan.parts(stack).join(parts)
 
     def _read_part(self, stack: Stack, kind: str, local_rank: int, device: torch.device) -> Tensor:
         mean = self.means[local_rank]
         param = self.params[stack.name]
-        slices = mean.compressor.parts(param.shape, self.owners.number)
+        slices = mean.compressor.parts(param.shape, self.group_lanes.num_groups)
         held = slices if kind in SERVERS_KINDS else param
         state = mean.memory.of(param)[kind].to(device)
         if kind in COMPACT_KINDS:
             stored = state
             state = stored.new_zeros(len(stored), held.numel, dtype=mean.dtype)
             add_error_(state, stored, held.shape, compressor=mean.compressor)
-        return slices.join(self.owners.across[local_rank].gather(state)) if kind in SERVERS_KINDS else state
+        return slices.join(self.group_lanes.across[local_rank].gather(state)) if kind in SERVERS_KINDS else state
 
     def write(self, stack: Stack, kind: str, whole: Tensor) -> None:
         """The reverse of :meth:`read`."""
@@ -71,7 +71,7 @@ class LaidOutStates(NamedTuple):
             state = parts[:, local_rank]
             shape = param.shape
             if kind in SERVERS_KINDS:
-                slices = mean.compressor.parts(shape, self.owners.number)
+                slices = mean.compressor.parts(shape, self.group_lanes.num_groups)
                 state = slices.cut(state[0]).narrow(0, mean.world.rank, len(mean.world.ids))
                 shape = slices.shape
             if kind in COMPACT_KINDS:

@@ -28,12 +28,12 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
-from disttrain.compression.reducers import Delivery, Exchange, Proposal, as_sent, averaged
+from disttrain.compression.reducers import Exchange, ReduceRequest, ReduceResult, as_sent, averaged
 from disttrain.compression.zeros import may_have_zeros
 from disttrain.core.parameters import ParameterSlice
 from disttrain.core.products import product
 from disttrain.core.random import Stream, generator
-from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
+from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header, Message
 from disttrain.worlds.parts import cut
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.weighing import Weights
@@ -88,17 +88,17 @@ class PowerSGD(Compressor, Exchange):
                 q_entries += factors.columns * factors.rank
         return all_reduce_wire_bytes(4 * p_entries, num_workers) + all_reduce_wire_bytes(4 * q_entries, num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Delivery]:
+    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> list[ReduceResult]:
         """Makes one step of the iteration. In an elastic run, a worker that misses any of its messages counts as left out."""
         # The first all-reduce averages MᵢQ of matrices, and all other parameters as they are.
-        firsts = [self._first(proposal) for proposal in proposals]
-        matrices = [number for number, proposal in enumerate(proposals) if self._factors(proposal.param) is not None]
-        announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
+        firsts = [self._first(request) for request in requests]
+        matrices = [number for number, request in enumerate(requests) if self._factors(request.param) is not None]
+        announced = [_announce(requests[number], first) if number in matrices else first for number, first in enumerate(firsts)]
         means, attendance = averaged(world, announced, weighing)
-        deliveries = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # final, except for matrices
+        results = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # final, except for matrices
 
         # Where a worker has announced scattered zeros, all send MᵢQ again, and find the zeros that they have in common.
-        unchanged: dict[int, Tensor] = {}  # by a proposal's index, the entries that are zero on all workers
+        unchanged: dict[int, Tensor] = {}  # by a request's index, the entries that are zero on all workers
         with_zeros = _announced(means, matrices)
         if with_zeros:
             repeated, latest = averaged(world, [firsts[number] for number in with_zeros], weighing)
@@ -106,19 +106,19 @@ class PowerSGD(Compressor, Exchange):
             for number, mean in zip(with_zeros, repeated, strict=True):
                 if attendance.contributors:
                     means[number] = mean
-                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, weighing)
+                    unchanged[number], latest = _zero_on_all(world, requests[number].x, weighing)
                     attendance = latest.after(attendance)
 
         # The second all-reduce averages MᵢᵀP. The next step begins from that mean.
         if matrices and attendance.contributors:
-            pairs = [self._second(proposals[number], means[number]) for number in matrices]
+            pairs = [self._second(requests[number], means[number]) for number in matrices]
             mean_qs, latest = averaged(world, [own_q for _, own_q in pairs], weighing)
             attendance = latest.after(attendance)
             for number, (p, own_q), mean_q in zip(matrices, pairs, mean_qs, strict=True):
-                proposals[number].new["factor"].copy_(mean_q)
+                requests[number].new["factor"].copy_(mean_q)
                 mean = _product(p, mean_q, unchanged.get(number))
-                deliveries[number] = Delivery.of(mean, partial(_add_product_, p, own_q, unchanged.get(number)))
-        return [delivery._replace(attendance=attendance) for delivery in deliveries]
+                results[number] = ReduceResult.of(mean, partial(_add_product_, p, own_q, unchanged.get(number)))
+        return [result._replace(attendance=attendance) for result in results]
 
     def _factors(self, param: ParameterSlice) -> _Factors | None:
         """Returns the rows, columns and rank of a parameter as a matrix; None if it is sent as it is."""
@@ -129,18 +129,18 @@ class PowerSGD(Compressor, Exchange):
         rank = min(self.rank, rows, columns)
         return _Factors(rows, columns, rank) if rank * (rows + columns) < rows * columns else None
 
-    def _first(self, proposal: Proposal) -> Tensor:
+    def _first(self, request: ReduceRequest) -> Tensor:
         """Returns the flat MᵢQ of this process's workers, ``[c, L, rows · rank]``, or ``[c, L, d]`` if it is sent as it is."""
-        x = proposal.x.to(proposal.sum_dtype)
-        factors = self._factors(proposal.param)
+        x = request.x.to(request.sum_dtype)
+        factors = self._factors(request.param)
         if factors is None:
             return x.clone()
         rows, columns, rank = factors
-        return (x.unflatten(-1, (rows, columns)) @ proposal.old["factor"].unflatten(-1, (columns, rank))).flatten(-2)
+        return (x.unflatten(-1, (rows, columns)) @ request.old["factor"].unflatten(-1, (columns, rank))).flatten(-2)
 
-    def _second(self, proposal: Proposal, mean: Tensor) -> tuple[Tensor, Tensor]:
+    def _second(self, request: ReduceRequest, mean: Tensor) -> tuple[Tensor, Tensor]:
         """Returns P ``[c, 1, rows, rank]`` from the ``mean`` of all MᵢQ, and the flat Qᵢ = MᵢᵀP of this process's workers."""
-        rows = proposal.param.shape[0]
+        rows = request.param.shape[0]
         tall = mean.unflatten(-1, (rows, -1)).nan_to_num()
         nonzero_rows = tall.ne(0).any(-1, keepdim=True)
         orthonormal, triangular = torch.linalg.qr(tall)
@@ -148,15 +148,15 @@ class PowerSGD(Compressor, Exchange):
         # QR does not keep rows of zeros, so they are restored. But a P of all zeros would make every later factor zero.
         kept_rows = nonzero_rows | ~nonzero_rows.any(-2, keepdim=True)
         p = orthonormal * (signs * kept_rows)
-        own_q = proposal.x.to(p.dtype).unflatten(-1, (rows, -1)).mT @ p
+        own_q = request.x.to(p.dtype).unflatten(-1, (rows, -1)).mT @ p
         return p, own_q.flatten(-2)
 
 
-def _announce(proposal: Proposal, first: Tensor) -> Tensor:
+def _announce(request: ReduceRequest, first: Tensor) -> Tensor:
     """Returns the first factors, as infinity for each matrix that has zeros outside its rows and columns of zeros."""
-    if not may_have_zeros(proposal.x):
+    if not may_have_zeros(request.x):
         return first
-    zero = (proposal.x == 0).unflatten(-1, (proposal.param.shape[0], -1))
+    zero = (request.x == 0).unflatten(-1, (request.param.shape[0], -1))
     scattered = zero & ~zero.all(-1, keepdim=True) & ~zero.all(-2, keepdim=True)
     return first.masked_fill(scattered.flatten(-2).any(-1, keepdim=True), torch.inf)
 

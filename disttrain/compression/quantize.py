@@ -82,7 +82,7 @@ class Blockwise(Compressor):
         return payload
 
     def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
-        """Returns the chunks that :meth:`quantize` must code. An override may fill ``scales`` and ``packed`` for the others."""
+        """Returns the chunks that :meth:`quantize` must encode. An override may fill ``scales`` and ``packed`` for the others."""
         return chunks(x, x.shape[-1], self.block)
 
     def decode(self, payload: Tensor, d: int) -> Tensor:
@@ -240,7 +240,7 @@ class OddLevels(Blockwise):
         return odd_integers(packed, m, self.entry_bits)
 
     def scaled(self, packed: Tensor, steps: Tensor, m: int) -> Tensor:
-        """Decodes all blocks as odd levels, and then replaces those that :meth:`_with_zeros` has coded."""
+        """Decodes all blocks as odd levels, and then replaces those that :meth:`_with_zeros` has encoded."""
         values = super().scaled(packed, steps, m)
         width = min(self.block, m)
         if width < 2:
@@ -302,8 +302,8 @@ class ScaledSign(OddLevels):
         return sums / self._lengths(x.shape[-1], x.device), is_at_least(x, 0)
 
     def _begin_encoding(self, x: Tensor, scales: Tensor, packed: Tensor) -> Iterable[slice]:
-        """Codes long vectors by the C kernels, if possible. Only the chunks that have zeros are then left for torch."""
-        if not sign_kernels.serve(x, self.block):
+        """Encodes long vectors by the C kernels, if possible. Only the chunks that have zeros are then left for torch."""
+        if not sign_kernels.supports(x, self.block):
             return super()._begin_encoding(x, scales, packed)
         with_zeros = sign_kernels.sum_and_pack(x.detach(), self.block, scales, packed)
         scales /= self._lengths(x.shape[-1], x.device)
@@ -330,7 +330,7 @@ class ScaledSign(OddLevels):
     def _is_for_kernels(self, out: Tensor, payloads: Tensor) -> bool:
         """Whether the compiled loops can take these tensors. They check no bounds, so anything unusual is left to torch."""
         is_plain = is_on_cpu(payloads) and payloads.dtype == torch.uint8 and payloads.stride(-1) == 1
-        return is_plain and payloads.shape[-1] == self.payload_bytes(out.shape[-1]) and sign_kernels.serve(out, self.block)
+        return is_plain and payloads.shape[-1] == self.payload_bytes(out.shape[-1]) and sign_kernels.supports(out, self.block)
 
     def bound(self, d: int) -> Bound:
         """A block has δ = ‖x‖₁² / (d‖x‖₂²), which is 1 / block if a single entry is not zero.

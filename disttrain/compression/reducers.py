@@ -4,10 +4,10 @@ They are :class:`Gather`, :class:`TwoPhase` and :class:`AllReduce`. All paramete
 one message, but each is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked,
 ``[c, ...]``, and compressed by the same kernels. L counts the workers of this process, and d a parameter's entries.
 
-A reducer takes a :class:`Proposal` for each stack, and returns a :class:`Delivery`. A payload's status byte is 0 if the vector
-was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These are 0, 1 and 2, so
-the least of all workers' status bytes tells the worst case. The class ``Header`` is unrelated: it has a message's metadata, such
-as the senders' work.
+A reducer takes a :class:`ReduceRequest` for each stack, and returns a :class:`ReduceResult`. A payload's status byte is 0 if the
+vector was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These are 0, 1
+and 2, so the least of all workers' status bytes tells the worst case. The class ``Header`` is unrelated: it has a message's
+metadata, such as the senders' work.
 
 ``Exchange.run`` blocks, in the thread that called ``CompressedMean.exchange_update``. That is usually a lane's thread.
 """
@@ -29,7 +29,7 @@ from disttrain.compression.vector_passes import fresh_zeros
 from disttrain.compression.zeros import TINY
 from disttrain.core import random
 from disttrain.core.parameters import ParameterSlice
-from disttrain.worlds.messages import PLAIN, Attendance, Header, Message
+from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header, Message
 from disttrain.worlds.parts import Parts
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 from disttrain.worlds.world import World
@@ -39,7 +39,7 @@ SERVER_ERROR = "server_error"
 
 
 @dataclass(frozen=True)
-class Proposal:
+class ReduceRequest:
     """The vectors that this process's workers want averaged, for c parameters of one shape."""
 
     param: ParameterSlice
@@ -84,28 +84,28 @@ class Proposal:
         return torch.promote_types(self.x.dtype, torch.float32)
 
 
-class Delivery(NamedTuple):
-    """The payloads that have arrived for one :class:`Proposal`."""
+class ReduceResult(NamedTuple):
+    """The payloads that have arrived for one :class:`ReduceRequest`."""
 
     least_status: Tensor
     """uint8 ``[c]``, equal on all workers: the least of all workers' status bytes for each parameter."""
     decode_mean: Callable[[Tensor | None], Tensor]
-    """Takes :attr:`Proposal.into`, which it may use, and returns the mean ``[c, 1, d]``. The caller may write to that."""
+    """Takes :attr:`ReduceRequest.into`, which it may use, and returns the mean ``[c, 1, d]``. The caller may write to that."""
     add_own_: Callable[..., None]
     """``add_own_(out, scale=scale)`` adds ``scale ·`` the decoded payloads of this process's own workers to ``out [c, L, d]``."""
     attendance: Attendance | None = None
     """The workers that have counted. None stands for all, with equal weights."""
 
     @classmethod
-    def of(cls, mean: Tensor, add_own_: Callable[..., None], attendance: Attendance | None = None) -> "Delivery":
+    def of(cls, mean: Tensor, add_own_: Callable[..., None], attendance: Attendance | None = None) -> "ReduceResult":
         """Wraps the ``mean`` of an exchange that has summed floats. These have no status byte, so it follows from the mean."""
         return cls(all_finite(mean)[:, 0].to(torch.uint8), lambda _: mean, add_own_, attendance)
 
 
 class Exchange:
-    """The base of reducers, which turn proposals into means.
+    """The base of reducers, which turn requests into means.
 
-    A reducer may have states, which ``CompressedMean`` keeps, and passes in each proposal. ``local`` names those with a row for
+    A reducer may have states, which ``CompressedMean`` keeps, and passes in each request. ``local`` names those with a row for
     each worker, and ``shared`` those that are equal on all.
     """
 
@@ -124,16 +124,16 @@ class Exchange:
         raise NotImplementedError
 
     def can_fuse(self, param: ParameterSlice, num_workers: int) -> bool:
-        """Whether the reducer takes a :attr:`Proposal.fused` rule for this parameter."""
+        """Whether the reducer takes a :attr:`ReduceRequest.fused` rule for this parameter."""
         return False
 
     @property
     def marks_payloads(self) -> bool:
-        """Whether the reducer takes :attr:`Proposal.is_spike_free`. A user's compressor may expect only the statuses 0 and 1."""
+        """Whether the reducer can mark spikes in the status bytes. A user's compressor may expect only 0 and 1 there."""
         return False
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterable[Delivery]:
-        """Averages the proposals. All workers must call it for the same parameters. ``weighing`` is sent with each message."""
+    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> Iterable[ReduceResult]:
+        """Averages the requests. All workers must call it for the same parameters. ``weighing`` is sent with each message."""
         raise NotImplementedError
 
 
@@ -157,41 +157,41 @@ class Gather(Exchange):
     def marks_payloads(self) -> bool:
         return is_built_in(self.compressor)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Delivery]:
-        payloads = [proposal.encoded(self.compressor.for_shape(proposal.param.shape), proposal.keys) for proposal in proposals]
+    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> Iterator[ReduceResult]:
+        payloads = [request.encoded(self.compressor.for_shape(request.param.shape), request.keys) for request in requests]
         message = as_message(payloads)
         payloads = taken_apart(message, payloads)  # now they are views, and need no memory of their own
 
-        runs = [run_of(proposal.param, self.compressor, len(proposal.x)) for proposal in proposals]
-        codec = Encoded(self.compressor, runs, proposals[0].sum_dtype)
+        runs = [run_of(request.param, self.compressor, len(request.x)) for request in requests]
+        codec = Encoded(self.compressor, runs, requests[0].sum_dtype)
         rows, is_mean, attendance = world.exchange_update(Message(message, codec, weighing))
         if is_mean:
             codec = codec.of_the_mean
         weights = None if is_mean else attendance.weights.shares
-        by_proposal = codec.split(rows) if is_mean else taken_apart(rows, payloads)
+        by_request = codec.split(rows) if is_mean else taken_apart(rows, payloads)
         # ``own`` need not be among the received payloads: a round of an elastic run may close without it.
-        for proposal, own, received in zip(proposals, payloads, by_proposal, strict=True):
-            decoder = codec.compressor.for_shape(proposal.param.shape)
+        for request, own, received in zip(requests, payloads, by_request, strict=True):
+            decoder = codec.compressor.for_shape(request.param.shape)
             # The faster decode_mean() is only for equal weights and for what encode() has made. Elastic sites may send any bytes.
             if weights is not None or world.elastic:
-                decode_mean = partial(_weighted_mean, proposal, decoder, received, weights)
+                decode_mean = partial(_weighted_mean, request, decoder, received, weights)
             else:
-                decode_mean = partial(_plain_mean, proposal, decoder, received)
-            add_own_ = partial(self.compressor.for_shape(proposal.param.shape).add_decoded_, payload=own)
-            yield Delivery(_least_status(received), decode_mean, add_own_, attendance)
+                decode_mean = partial(_plain_mean, request, decoder, received)
+            add_own_ = partial(self.compressor.for_shape(request.param.shape).add_decoded_, payload=own)
+            yield ReduceResult(_least_status(received), decode_mean, add_own_, attendance)
 
 
-def _plain_mean(proposal: Proposal, decoder: Compressor, received: Tensor, into: Tensor | None) -> Tensor:
+def _plain_mean(request: ReduceRequest, decoder: Compressor, received: Tensor, into: Tensor | None) -> Tensor:
     if into is None:
-        return decoder.decode_mean(received, proposal.param.numel, proposal.sum_dtype, out=None)[:, None]
-    decoder.decode_mean(received, proposal.param.numel, proposal.sum_dtype, out=into[:, 0])
+        return decoder.decode_mean(received, request.param.numel, request.sum_dtype, out=None)[:, None]
+    decoder.decode_mean(received, request.param.numel, request.sum_dtype, out=into[:, 0])
     return into
 
 
 def _weighted_mean(
-    proposal: Proposal, decoder: Compressor, received: Tensor, weights: Sequence[float] | None, into: Tensor | None
+    request: ReduceRequest, decoder: Compressor, received: Tensor, weights: Sequence[float] | None, into: Tensor | None
 ) -> Tensor:
-    mean = fresh_zeros(proposal.x[:, :1], proposal.sum_dtype) if into is None else into.zero_()
+    mean = fresh_zeros(request.x[:, :1], request.sum_dtype) if into is None else into.zero_()
     if weights is None:  # a user's compressor may lack that argument
         decoder.add_decoded_mean_(mean[:, 0], received)
     else:
@@ -239,29 +239,29 @@ class TwoPhase(Exchange):
         parts = self.compressor.parts(param.shape, num_workers)
         return parts.are_views and self.compressor.for_shape(parts.shape).fuses_feedback
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> Iterator[Delivery]:
+    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> Iterator[ReduceResult]:
         assert weighing.work is None, "vectors are scaled before two phases"
         parts_of = partial(self.compressor.parts, count=world.size)
-        cuts = [parts_of(proposal.param.shape) for proposal in proposals]
+        cuts = [parts_of(request.param.shape) for request in requests]
 
         # Phase 1, an all-to-all: every server gets all workers' payloads of its part, and averages them.
-        to_servers = [self._for_servers(proposal, parts) for proposal, parts in zip(proposals, cuts, strict=True)]
+        to_servers = [self._for_servers(request, parts) for request, parts in zip(requests, cuts, strict=True)]
         transposed = world.transpose_parts(as_message(to_servers), EncodedParts(self.compressor, parts_of))
         served = taken_apart(transposed, to_servers)
         means = [
-            self._as_server(proposal, parts, received, world)
-            for proposal, parts, received in zip(proposals, cuts, served, strict=True)
+            self._as_server(request, parts, received, world)
+            for request, parts, received in zip(requests, cuts, served, strict=True)
         ]
-        for proposal, mean, received in zip(proposals, means, served, strict=True):
-            if proposal.is_spike_free is not None:  # only a server sees all senders' statuses, so it passes on the least
+        for request, mean, received in zip(requests, means, served, strict=True):
+            if request.is_spike_free is not None:  # only a server sees all senders' statuses, so it passes on the least
                 mean[..., 0].mul_(_least_status(received))
 
         # Phase 2, an all-gather: every worker gets all servers' compressed means.
         gathered = world.gather_parts(as_message(means), EncodedParts(self.mean_compressor, parts_of))
         from_servers = taken_apart(gathered[0], means)  # [c, size, bytes]
-        for proposal, parts, own, received in zip(proposals, cuts, to_servers, from_servers, strict=True):
-            decode_mean = partial(self._decode_mean, parts, received, proposal.sum_dtype)
-            yield Delivery(_least_status(received), decode_mean, partial(self._add_own_, parts, own))
+        for request, parts, own, received in zip(requests, cuts, to_servers, from_servers, strict=True):
+            decode_mean = partial(self._decode_mean, parts, received, request.sum_dtype)
+            yield ReduceResult(_least_status(received), decode_mean, partial(self._add_own_, parts, own))
 
     def _decode_mean(self, parts: Parts, received: Tensor, dtype: torch.dtype, into: Tensor | None) -> Tensor:
         """Joins the servers' means ``received [c, size, bytes]`` to ``[c, 1, d]``; ``size`` is the number of workers."""
@@ -272,13 +272,13 @@ class TwoPhase(Exchange):
         decoder.decode_mean(received[..., None, :], parts.numel, dtype, out=parts.cut(into[:, 0]))
         return into
 
-    def _for_servers(self, proposal: Proposal, parts: Parts) -> Tensor:
+    def _for_servers(self, request: ReduceRequest, parts: Parts) -> Tensor:
         """Returns each worker's payload for each server, ``[c, L, size, bytes]``."""
-        keys = None if proposal.keys is None else random.bits(proposal.keys, parts.number)
+        keys = None if request.keys is None else random.bits(request.keys, parts.number)
         cut = partial(parts.cut, filling=_padding_value(self.compressor))
-        return proposal.encoded(self.compressor.for_shape(parts.shape), keys, cut)
+        return request.encoded(self.compressor.for_shape(parts.shape), keys, cut)
 
-    def _as_server(self, proposal: Proposal, parts: Parts, received: Tensor, world: World) -> Tensor:
+    def _as_server(self, request: ReduceRequest, parts: Parts, received: Tensor, world: World) -> Tensor:
         """Compresses the mean of the payloads that a server received, ``[c, L, size, bytes]`` to ``[c, L, bytes]``.
 
         With ``remembers``, it adds the old server error first, and writes the new one. There are three ways to do so: for an
@@ -287,21 +287,23 @@ class TwoPhase(Exchange):
         encoder = self.mean_compressor.for_shape(parts.shape)
         decoder = self.compressor.for_shape(parts.shape)
         # Only this server adds these payloads, so the order of the sum cannot make the workers differ.
-        mean = decoder.decode_mean(received, parts.numel, proposal.sum_dtype, in_any_order=True)
-        keys = None if proposal.keys is None else random.bits(proposal.keys, world.size + 1)[..., -1]  # phase 1 took the others
+        mean = decoder.decode_mean(received, parts.numel, request.sum_dtype, in_any_order=True)
+        keys = None if request.keys is None else random.bits(request.keys, world.size + 1)[..., -1]  # phase 1 took the others
         if self.is_compact:
-            add_error_(mean, proposal.old[COMPACT_SERVER_ERROR], parts.shape, compressor=self.compressor)
+            add_error_(mean, request.old[COMPACT_SERVER_ERROR], parts.shape, compressor=self.compressor)
             payload = encoder.encode(mean, keys)
             encoder.add_decoded_(mean, payload, -1.0)
-            store_error_(proposal.new[COMPACT_SERVER_ERROR], mean, parts.shape, self.compressor)
+            store_error_(request.new[COMPACT_SERVER_ERROR], mean, parts.shape, self.compressor)
             return payload
         if self.remembers and encoder.fuses_feedback and mean.dtype == torch.float32:
-            old = {"error": proposal.old[SERVER_ERROR]}
-            new = {"error": proposal.new[SERVER_ERROR]}
+            old = {"error": request.old[SERVER_ERROR]}
+            new = {"error": request.new[SERVER_ERROR]}
             return encoder.encode_with_feedback_(mean, Recurrence(fed_back=1.0, kept=1.0), old, new)
-        return self._encode_step_by_step(proposal, parts, mean, keys, world)
+        return self._encode_step_by_step(request, parts, mean, keys, world)
 
-    def _encode_step_by_step(self, proposal: Proposal, parts: Parts, mean: Tensor, keys: Tensor | None, world: World) -> Tensor:
+    def _encode_step_by_step(
+        self, request: ReduceRequest, parts: Parts, mean: Tensor, keys: Tensor | None, world: World
+    ) -> Tensor:
         """Adds the old server error to the ``mean`` in place, encodes the sum, and stores what its payload leaves out."""
         encoder = self.mean_compressor.for_shape(parts.shape)
         is_held_back = None
@@ -309,16 +311,16 @@ class TwoPhase(Exchange):
             # Where all workers have sent zero, the old error is held back. `held_errors.py` says why.
             if isinstance(self.compressor, OddLevels):
                 is_held_back = mean == 0
-            mean += proposal.old[SERVER_ERROR]
+            mean += request.old[SERVER_ERROR]
         if parts.padding and not parts.by_columns:  # resets the padding, which may have decoded to other values
-            is_real_entry = _real_entries(proposal.param, parts, world.positions, mean.device)
+            is_real_entry = _real_entries(request.param, parts, world.positions, mean.device)
             mean.mul_(is_real_entry).add_(~is_real_entry, alpha=_padding_value(self.mean_compressor))
             if is_held_back is not None:
                 is_held_back = is_held_back & is_real_entry
         payload = encoder.encode(mean if is_held_back is None else mean.masked_fill(is_held_back, 0), keys)
         if self.remembers:
-            proposal.new[SERVER_ERROR].copy_(mean)
-            encoder.add_decoded_(proposal.new[SERVER_ERROR], payload, -1.0)
+            request.new[SERVER_ERROR].copy_(mean)
+            encoder.add_decoded_(request.new[SERVER_ERROR], payload, -1.0)
         return payload
 
     def _add_own_(self, parts: Parts, sent: Tensor, out: Tensor, scale: float) -> None:
@@ -342,7 +344,7 @@ def _real_entries(param: ParameterSlice, parts: Parts, servers: Tensor, device: 
 
 
 def _padding_value(compressor: Compressor) -> float:
-    """Returns the padding after a parameter's end. A zero would cost precision in compressors that code zeros specially."""
+    """Returns the padding after a parameter's end. A zero would cost precision in compressors that encode zeros specially."""
     return 0.0 if compressor.has_level_zero else TINY
 
 
@@ -352,8 +354,8 @@ class AllReduce(Exchange):
     def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
         return all_reduce_wire_bytes(4 * sum(param.numel for param in params), num_workers)
 
-    def run(self, world: World, proposals: Sequence[Proposal], weighing: Header = PLAIN) -> list[Delivery]:
-        own = [proposal.to_send().to(proposal.sum_dtype, copy=True) for proposal in proposals]
+    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> list[ReduceResult]:
+        own = [request.to_send().to(request.sum_dtype, copy=True) for request in requests]
         means, attendance = averaged(world, own, weighing)
         return [as_sent(mean, sent, attendance) for mean, sent in zip(means, own, strict=True)]
 
@@ -364,9 +366,9 @@ def averaged(world: World, parts: Sequence[Tensor], header: Header) -> tuple[lis
     return taken_apart(result.rows, parts), result.attendance
 
 
-def as_sent(mean: Tensor, own: Tensor, attendance: Attendance | None = None) -> Delivery:
+def as_sent(mean: Tensor, own: Tensor, attendance: Attendance | None = None) -> ReduceResult:
     """Returns the result of an uncompressed exchange, in which the payload is exactly the vector ``own``."""
-    return Delivery.of(mean, lambda out, scale: out.add_(own, alpha=scale), attendance)
+    return ReduceResult.of(mean, lambda out, scale: out.add_(own, alpha=scale), attendance)
 
 
 def as_message(parts: Sequence[Tensor]) -> Tensor:

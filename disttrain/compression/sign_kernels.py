@@ -35,7 +35,7 @@ def library() -> ctypes.CDLL | None:
     return loaded
 
 
-def serve(x: Tensor, block: int) -> bool:
+def supports(x: Tensor, block: int) -> bool:
     """Whether the kernels are available for vectors ``x [..., d]`` in blocks of this size."""
     is_long = x.shape[-1] >= max(LEAST_ENTRIES, block)
     is_plain = x.dtype == torch.float32 and x.stride(-1) == 1 and is_on_cpu(x)
@@ -45,7 +45,7 @@ def serve(x: Tensor, block: int) -> bool:
 def sum_and_pack(x: Tensor, block: int, sums: Tensor, packed: Tensor) -> list[slice]:
     """Writes the ``sums [..., blocks]`` of the magnitudes of ``x [..., d]``, and its signs to ``packed [..., ⌈d / 8⌉]``.
 
-    Returns the slices of the d entries in which any vector has a zero. The caller codes these again: see `zeros.py`.
+    Returns the slices of the d entries in which any vector has a zero. The caller encodes these again: see `zeros.py`.
     """
     loops = library()
     cuts = list(chunks(x, x.shape[-1], block))

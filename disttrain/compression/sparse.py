@@ -6,9 +6,9 @@ the entries' indices.
 ``keys`` are random seeds, one for each vector. `base.py` defines the error bounds: ``Contraction`` with δ, ``Variance`` with ω.
 
 **Indices** are sent in ascending order, by the code of Elias ("Efficient Storage and Retrieval by Content and Address of Static
-Files", Journal of the ACM 1974) and Fano. The low bits of a index, which are nearly random, are sent as they are. The high bits
+Files", Journal of the ACM 1974) and Fano. The low bits of an index, which are nearly random, are sent as they are. The high bits
 become a single 1 in a row of zeros: bit ``(index >> low) + i`` is that of the i-th index. The length is fixed, and at most two
-bits a index above that of the best code.
+bits an index above that of the best code.
 """
 
 import math
@@ -285,7 +285,7 @@ def _low_bits(k: int, d: int) -> int:
 
 
 def encode_indices(indices: Tensor, d: int) -> Tensor:
-    """Codes ascending ``indices [..., k]`` below d as uint8 ``[..., bytes]``."""
+    """Encodes ascending ``indices [..., k]`` below d as uint8 ``[..., bytes]``."""
     k = indices.shape[-1]
     low = _low_bits(k, d)
     lows = (indices[..., None] >> torch.arange(low, device=indices.device)) & 1

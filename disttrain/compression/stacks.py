@@ -1,12 +1,12 @@
-"""Joins a model's gradients or deltas to a few large *stacks*, so that a GPU codes many matrices with the same kernels.
+"""Joins a model's gradients or deltas to a few large *stacks*, so that a GPU compresses many matrices with the same kernels.
 
 A stack is a matrix with the rows of neighbouring parameters of one width, which is the length of their rows. A very large
 parameter fills several stacks, and all biases and norms lie in flat ones.
 
 A stack is cut into equal parts, one for each process of a host. ``TwoPhase`` of `reducers.py` cuts each part again, so that each
 host averages one slice. A stack thus has ``num_slices`` slices in all. Zeros pad it, so that all slices have equally many whole
-bands (`row_column/geometry.py`). `vector_parts.py` stacks the deltas of a round like this. Gradients have stacks of tiles under
-``row_column`` (`tiles/`), and these stacks under other compressors.
+row blocks (`row_column/geometry.py`). `vector_parts.py` stacks the deltas of a round like this. Gradients have stacks of tiles
+under ``row_column`` (`tiles/`), and these stacks under other compressors.
 
 The stacks follow from the parameters' shapes and the numbers of processes alone. So neither DDP's buckets nor the device can
 change a result. Saved states are laid out by the stacks: a change to their sizes changes the format of checkpoints.
@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import Compressor, ceil_div
-from disttrain.compression.row_column.geometry import BAND_ROWS, Geometry
+from disttrain.compression.row_column.geometry import ROW_BLOCK_HEIGHT, Geometry
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import SHORT_SIDE, Parts
@@ -31,7 +31,7 @@ MESSAGES_IN_A_STEP = 24
 """The number to aim for. More would let the link begin earlier in backward, and cost more launches."""
 LEAST_ENTRIES = 2**20
 MOST_ENTRIES = 2**25
-"""The limits for one process's part of a message. Coding needs some 30 bytes of temporary memory for each of its entries."""
+"""The limits for one process's part of a message. Compressing needs some 30 bytes of temporary memory for each of its entries."""
 MOST_ENTRIES_OF_SHARDS = 2**24
 """FSDP's own messages may have to wait for one of ours, so a sharded process sends smaller ones."""
 LEAST_FOR_A_SERVER = 2**16
@@ -96,13 +96,13 @@ class Stack:
         views = [segment.of(vectors) for segment in self.segments]
         copy_each_(views, self.split(stack.expand(len(views[0]), -1)))
 
-    def encode(self, vectors: Mapping[str, Tensor], coder: Compressor, count: int) -> Tensor:
+    def encode(self, vectors: Mapping[str, Tensor], compressor: Compressor, count: int) -> Tensor:
         """Returns payloads ``[L, count, bytes]`` for so many equal slices of the stack."""
-        return coder.encode(self.read(vectors).unflatten(1, (count, -1)))
+        return compressor.encode(self.read(vectors).unflatten(1, (count, -1)))
 
-    def write_mean(self, vectors: Mapping[str, Tensor], coder: Compressor, payloads: Tensor) -> None:
+    def write_mean(self, vectors: Mapping[str, Tensor], compressor: Compressor, payloads: Tensor) -> None:
         """Overwrites the vectors with the senders' mean of ``payloads [count, senders, bytes]``."""
-        self.write(vectors, coder.decode_mean(payloads, self.numel // len(payloads), torch.float32).view(1, -1))
+        self.write(vectors, compressor.decode_mean(payloads, self.numel // len(payloads), torch.float32).view(1, -1))
 
     def joined(self, views: list[Tensor]) -> Tensor:
         """Concatenates the segments' entries and the padding."""
@@ -165,7 +165,7 @@ class Stacking(MessagePlan):
 
     def __init__(self, layout: Layout, width_of: WidthOf, num_parts: int, num_servers: int) -> None:
         self.num_parts = num_parts
-        self._num_owners = num_parts * num_servers
+        self._num_slices = num_parts * num_servers
         min_part = max(LEAST_ENTRIES, LEAST_FOR_A_SERVER * num_servers)
         max_part = MOST_ENTRIES_OF_SHARDS if num_parts == 1 else MOST_ENTRIES
         wanted_part = layout.numel // num_parts // MESSAGES_IN_A_STEP
@@ -195,38 +195,38 @@ class Stacking(MessagePlan):
         for width, segments in open_segments.items():
             yield self._padded(segments[::-1], width)
 
-    def _granule(self, width: int) -> int:
-        """Returns the entries of a *granule*, of which a full stack has a whole number.
+    def _size_multiple(self, width: int) -> int:
+        """Returns the number of entries of which a full stack has a multiple.
 
-        It has a band for each owner. If a stack has no room for that, it has a row for each owner, or else a single row.
+        That is a row block for each slice. If a stack has no room for that, it is a row for each slice, or else a single row.
         """
-        sizes = (self._num_owners * BAND_ROWS * width, self._num_owners * width)
+        sizes = (self._num_slices * ROW_BLOCK_HEIGHT * width, self._num_slices * width)
         return next((size for size in sizes if size <= self._max_entries), width)
 
     def _capacity(self, width: int) -> int:
         """Returns the entries of a full stack."""
-        return max(1, self._max_entries // self._granule(width)) * self._granule(width)
+        return max(1, self._max_entries // self._size_multiple(width)) * self._size_multiple(width)
 
     def _slices(self, param: ParameterSlice, width: int) -> Iterator[Stack]:
         """Cuts a large parameter into stacks of about equal size. Only the last is padded, so its states stay in one chunk."""
-        granule = self._granule(width)
+        multiple = self._size_multiple(width)
         count = ceil_div(param.numel, self._capacity(width))
-        size = ceil_div(param.numel, count * granule) * granule
+        size = ceil_div(param.numel, count * multiple) * multiple
         *starts, last = range(0, param.numel, size)
         for start in starts:
             yield Stack((Segment(param, start, start + size),), _shape(size // width, width))
         yield self._padded([Segment(param, last, param.numel)], width)
 
     def _padded(self, segments: Sequence[Segment], width: int) -> Stack:
-        """Returns a stack whose rows are padded to equally many whole bands for each owner, or else for each part.
+        """Returns a stack whose rows are padded to equally many whole row blocks for each slice, or else for each part.
 
         With too few rows even for that, it is not padded. ``Parts.of`` then usually cuts it by columns.
         """
         rows = sum(segment.numel for segment in segments) // width
-        for count in (self._num_owners, self.num_parts):
+        for count in (self._num_slices, self.num_parts):
             if rows >= SHORT_SIDE * count:
                 geometry = Geometry.of(ceil_div(rows, count), columns=1, bits=1)  # only its division of the rows is used
-                return Stack(tuple(segments), _shape(count * geometry.bands * geometry.height, width))
+                return Stack(tuple(segments), _shape(count * geometry.row_blocks * geometry.height, width))
         return Stack(tuple(segments), _shape(rows, width))
 
     def _messages(self) -> Iterator[list[Stack]]:

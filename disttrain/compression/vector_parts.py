@@ -6,10 +6,10 @@ and L = 1 workers; a simulation has all local ranks and all workers.
 `stacks.py` joins the parameters to stacks, and groups these in messages. Every stack is cut into a part for each local rank,
 whatever the number of hosts. For example:
 
-    the whole vector    a a a a a a b b c c
-    its stacks          [a a a a a a] [b b c c]
-    sent by local rank 0     [a a a] [b b]
-    sent by local rank 1     [a a a] [c c]
+    the whole vector        a a a a a a b b c c
+    its stacks              [a a a a a a] [b b c c]
+    sent by local rank 0    [a a a] [b b]
+    sent by local rank 1    [a a a] [c c]
 """
 
 from abc import ABC, abstractmethod
@@ -144,7 +144,7 @@ class VectorParts(SentParts):
         return {param.name: param.flat(x) for param in self._whole_layout.params}
 
     def _part_of(self, stack: Stack, by_local_rank: Tensor) -> Tensor:
-        """Returns a view of one stack's entries in ``by_local_rank [hosts, local_ranks, entries that a local_rank sends]``."""
+        """Returns a view of one stack's entries in ``by_local_rank [hosts, local ranks, entries that each sends]``."""
         return self._part_params[stack.name].flat(by_local_rank)
 
     def _gathered(self, own: Tensor, vectors: Mapping[str, Tensor]) -> Iterator[_CopyBatch]:
@@ -156,7 +156,7 @@ class VectorParts(SentParts):
             yield self._unpack(message, received.to(own.device), vectors)
 
     def _unpack(self, message: list[Stack], gathered: Tensor, vectors: Mapping[str, Tensor]) -> _CopyBatch:
-        """Joins a message's parts ``gathered [hosts, all local_ranks, entries]`` to stacks, and splits those into segments."""
+        """Joins a message's parts ``gathered [hosts, all local ranks, entries]`` to stacks, and splits those into segments."""
         part_sizes = [self._part_params[stack.name].numel for stack in message]
         copies = _CopyBatch(targets=[], values=[])
         for stack, parts in zip(message, torch.split(gathered, part_sizes, dim=-1), strict=True):

@@ -3,7 +3,7 @@
 A zero says that a worker has not changed an entry: a frozen row, a pruned weight, a token that it has never seen. Signs and odd
 levels would move such an entry by the size of its neighbours. So a block of entries with one scale that has zeros beside other
 entries gets another code, whose levels are whole multiples of the scale, including 0. A negative scale marks it. All other blocks
-are coded as if this module did not exist.
+are encoded as if this module did not exist.
 
 Three levels need two bits. So with one bit for each entry, such a block sends every second entry: the half with more energy. The
 two lowest bits of the scale say which. Error feedback sends the other half later.
@@ -37,7 +37,7 @@ def may_have_zeros(x: Tensor) -> bool:
 
 
 def coded(blocks: Tensor, lengths: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    """Codes ``[..., blocks, width]``, with ``lengths [blocks]`` entries and zeros after them, so that zeros stay zeros.
+    """Encodes ``[..., blocks, width]``, with ``lengths [blocks]`` entries and zeros after them, so that zeros stay zeros.
 
     Returns negative scales ``[..., blocks]``, and an integer in [0, 2^bits) for each entry.
     """

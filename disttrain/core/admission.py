@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from disttrain.core.dtensors import is_sharded, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, is_sharded
 from disttrain.core.errors import UserError
 
 REAL_DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
@@ -38,7 +38,7 @@ def admit(
     trained = {
         name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad and name not in ignored
     }
-    _admit_each(trained, will_be_sharded or bool(sharded_parts(module)))
+    _admit_each(trained, will_be_sharded or bool(fsdp_modules_of(module)))
     if keeps_its_memory:
         _refuse_shared_memory(trained, trained.keys())
     else:

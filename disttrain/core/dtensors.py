@@ -32,14 +32,14 @@ def as_shard(part: Tensor, like: Tensor) -> Tensor:
     return type(sharded).from_local(part, sharded.device_mesh, sharded.placements, shape=like.shape, stride=like.stride())
 
 
-def sharded_parts(module: nn.Module) -> list[Any]:
+def fsdp_modules_of(module: nn.Module) -> list[Any]:
     """Returns the modules that ``fully_shard`` was called with. Compares class names, because FSDP takes a second to import."""
     return [part for part in module.modules() if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)]
 
 
 def reshard(module: nn.Module) -> None:
     """Frees the unsharded parameters that FSDP has kept after a forward. They would go stale when their shards change."""
-    for part in sharded_parts(module):
+    for part in fsdp_modules_of(module):
         part.reshard()
 
 

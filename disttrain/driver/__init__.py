@@ -4,7 +4,7 @@
 `stepping.py`. A driver holds two objects, which are chosen when the strategy is attached:
 
 - Its ``weights`` (`model_state/`) stay in place, lie in a strategy's vector, or are FSDP's shards (`sharded/`).
-- Its *route* (`routes/`) brings gradients to the strategy: by DDP's hook, after FSDP's reduction, or in the optimizer's step.
+- Its ``route`` (`routes/`) brings gradients to the strategy: by DDP's hook, after FSDP's reduction, or in the optimizer's step.
   `routing.py` chooses it for a whole model. ``comm_hook`` and ``disttrain attach`` use the same routes without a driver.
 
 `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.

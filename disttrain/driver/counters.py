@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from disttrain.driver.gain import ExchangeTimes
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.timer import StepTimer
 
 
@@ -49,7 +49,9 @@ class RunClock:
     def exchange_times(self, steps: int) -> ExchangeTimes:
         """Returns the times of this start of the run alone, in which it has made so many ``steps``."""
         coding_seconds = self._traffic.coding_seconds - self._coding_before - (compiling.seconds - self._compiled_before)
-        return ExchangeTimes(steps, self.seconds - self._seconds_before, coding_seconds, self._traffic.coding.sending_seconds())
+        return ExchangeTimes(
+            steps, self.seconds - self._seconds_before, coding_seconds, self._traffic.compression.sending_seconds()
+        )
 
     @property
     def seconds(self) -> float:

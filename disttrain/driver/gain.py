@@ -17,7 +17,7 @@ LEAST_RATIO = 0.05
 
 
 @dataclass
-class OwnExchange:
+class BaselineTraffic:
     """The bytes that the program would have sent in the same steps: between hosts if there are several, else from a worker."""
 
     name: str = DDP
@@ -28,7 +28,7 @@ class OwnExchange:
     optimizer_bytes: int = 0
     """What an optimizer has sent over a full shard's mesh. The run's own traffic includes it, and the two counts above do not."""
 
-    def times(self, factor: float) -> "OwnExchange":
+    def times(self, factor: float) -> "BaselineTraffic":
         counts = {name: round(getattr(self, name) * factor) for name in ("num_bytes", "cast_bytes", "optimizer_bytes")}
         return replace(self, **counts)
 
@@ -44,15 +44,19 @@ class ExchangeTimes(NamedTuple):
     """The time that the link has needed for the messages, also if training went on meanwhile."""
 
 
-def gain_entries(own: OwnExchange, optimizer_bytes: int) -> dict[str, Any]:
+def gain_entries(baseline: BaselineTraffic, optimizer_bytes: int) -> dict[str, Any]:
     """Returns the comparison of bytes. What the optimizer has sent by itself, it would send under any exchange."""
-    optimizer_bytes += own.optimizer_bytes
+    optimizer_bytes += baseline.optimizer_bytes
     entries: dict[str, Any] = {"optimizer_bytes": optimizer_bytes} if optimizer_bytes else {}
-    entries["own_exchange"] = {"name": own.name, "bytes": own.num_bytes + optimizer_bytes, "is_estimate": own.is_estimate}
+    entries["own_exchange"] = {
+        "name": baseline.name,
+        "bytes": baseline.num_bytes + optimizer_bytes,
+        "is_estimate": baseline.is_estimate,
+    }
     return entries
 
 
-def advice_entries(strategy: str, sent_bytes: int, own: OwnExchange, times: ExchangeTimes) -> dict[str, Any]:
+def advice_entries(strategy: str, sent_bytes: int, baseline: BaselineTraffic, times: ExchangeTimes) -> dict[str, Any]:
     """Names a faster strategy if compressing has cost more time than it has saved, and otherwise returns nothing.
 
     The estimate of the saving is generous, so that in doubt there is no advice. It lets a message's whole time grow with the
@@ -60,11 +64,11 @@ def advice_entries(strategy: str, sent_bytes: int, own: OwnExchange, times: Exch
     """
     if strategy == "ddp" or times.steps < LEAST_STEPS or sent_bytes <= 0 or not times.sending_seconds:
         return {}
-    sent_bytes = max(1, sent_bytes - own.optimizer_bytes)
+    sent_bytes = max(1, sent_bytes - baseline.optimizer_bytes)
     seconds_per_byte = times.sending_seconds / sent_bytes
     noticeable = LEAST_RATIO * times.seconds
-    casting_pays = strategy != "ddp_cast" and (own.num_bytes - own.cast_bytes) * seconds_per_byte >= noticeable
-    their_bytes = own.cast_bytes if casting_pays else own.num_bytes
+    casting_pays = strategy != "ddp_cast" and (baseline.num_bytes - baseline.cast_bytes) * seconds_per_byte >= noticeable
+    their_bytes = baseline.cast_bytes if casting_pays else baseline.num_bytes
     saved = max(0.0, (their_bytes - sent_bytes) * seconds_per_byte)
     if times.coding_seconds - saved < max(noticeable, LEAST_SECONDS):
         return {}

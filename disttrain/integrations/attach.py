@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
@@ -159,7 +159,7 @@ def begin(model: nn.Module, optimizer: Any, request: Request, world: TorchWorld 
     """Unwraps the model and the optimizer, and starts the strategy on them. A Trainer passes its ``world``."""
     model, module, optimizers, request = unwrap(model, optimizer, request)
     optimizer = optimizers[-1]
-    if sharded_parts(module):
+    if fsdp_modules_of(module):
         from disttrain.integrations.meshes import begin_on_meshes  # a whole model needs nothing of FSDP
 
         return _announced(begin_on_meshes(module, optimizers, request, in_a_trainer=world is not None))

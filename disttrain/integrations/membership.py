@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import nn
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
-from disttrain.driver.gain import OwnExchange, advice_entries, gain_entries
+from disttrain.driver.gain import BaselineTraffic, advice_entries, gain_entries
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -72,9 +72,9 @@ class FixedMembership(Membership):
     def __init__(self, account: Account) -> None:
         self._account = account
         self._attached = account.attached
-        self._of_fsdp = self._attached.route.own
+        self._of_fsdp = self._attached.route.baseline
         self._has_others = account.world.size > 1 or self._of_fsdp is not None
-        if account.world.size > 1 and sharded_parts(self._attached.module):
+        if account.world.size > 1 and fsdp_modules_of(self._attached.module):
             from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
 
             self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
@@ -112,15 +112,15 @@ class FixedMembership(Membership):
         if self._of_fsdp is None:
             entries = sum(each.numel() for each in self._attached.module.parameters() if each.requires_grad)
             cast_bytes = steps * all_reduce_wire_bytes(2 * entries, account.world.size)
-            own = OwnExchange(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes)
+            baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes)
         else:
-            own = self._of_fsdp.times(1 / ratio)
+            baseline = self._of_fsdp.times(1 / ratio)
         optimizer_bytes = round(self._attached.optimizers_traffic.sent_bytes / ratio)
-        gain = gain_entries(own, optimizer_bytes)
+        gain = gain_entries(baseline, optimizer_bytes)
         if self._attached.strategy.averages_gradients:
             sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - optimizer_bytes
             times = account.clock.exchange_times(round(steps * ratio))
-            gain |= advice_entries(account.name, round(sent_bytes * ratio), own.times(ratio), times)
+            gain |= advice_entries(account.name, round(sent_bytes * ratio), baseline.times(ratio), times)
         return gain
 
     def closing_lines(self, step: int) -> Iterator[str]:

@@ -122,7 +122,7 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
     route = route_for_one_mesh(weights, request.strategy, request.seed, _spans_hosts(world.shard_group))
     attached = Attachment(weights, route)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if route.own is None:
+    if route.baseline is None:
         size = world.shard_group.size
         logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
     return Account(attached, request.strategy.name)

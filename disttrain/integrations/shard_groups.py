@@ -11,7 +11,7 @@ from collections.abc import Callable
 from torch import nn
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
@@ -91,7 +91,7 @@ def part_of(
     that each process can send directly to its counterparts. The shard group's processes also get its first one's buffers and
     unsharded parameters.
     """
-    if not sharded_parts(module):
+    if not fsdp_modules_of(module):
         return None
     if shard_group is None:
         prepare_gloo()

@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from disttrain.core.admission import admit
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
 from disttrain.driver.stepping import followed
@@ -49,7 +49,7 @@ def unwrap(model: nn.Module, optimizer: Any, request: Request) -> Unwrapped:
     request = replace(request, scaler=request.scaler or _scaler_of(chains[0][0]))
     optimizers = chains[0] if len(chains) == 1 else _as_one(chains, request)
     optimizer = optimizers[-1]
-    has_fsdp2 = bool(sharded_parts(module))
+    has_fsdp2 = bool(fsdp_modules_of(module))
     type_names = {type(part).__name__ for part in (*model.modules(), *model.parameters())}
     if ENGINE in type_names:
         raise UserError("a part of this model is a DeepSpeed engine: give attach() that engine")

@@ -19,7 +19,7 @@ from disttrain.optim import WSDConfig
 from disttrain.recording.report import reading
 from disttrain.tools.planning.memory import estimate_from_trial
 from disttrain.tools.planning.trial import Trial
-from disttrain.worlds.messages import PLAIN, Header
+from disttrain.worlds.messages import EMPTY_HEADER, Header
 from disttrain.worlds.parts import Parts
 from disttrain.worlds.world import World
 
@@ -107,10 +107,10 @@ class RunRecord(reading.RunRecord):
 
 
 def all_reduced(world: World, parts: Sequence[Tensor]) -> list[Tensor]:
-    return averaged(world, parts, PLAIN)[0]
+    return averaged(world, parts, EMPTY_HEADER)[0]
 
 
-EQUAL = PLAIN
+EQUAL = EMPTY_HEADER
 
 
 def Weighing(work: Tensor | None = None) -> Header:  # noqa: N802

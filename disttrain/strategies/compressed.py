@@ -2,9 +2,9 @@
 
 All workers apply the same mean to the same optimizer, so the recipe is DDP's. `compression/` has the compressors and the rules.
 
-The driver passes a step's gradients to ``reduce``, some parameters at a time. A ``GroupedMean`` joins them to a few messages:
-each host averages them first, and each of its processes sends a part (`in_groups.py`). A ``CompressedMean`` sends each parameter
-by itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``. The step's new error
+A route passes a step's gradients to ``reduce``, some parameters at a time. A ``GroupedMean`` joins them to a few messages: each
+host averages them first, and each of its processes sends a part (`in_groups.py`). A ``CompressedMean`` sends each parameter by
+itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``. The step's new error
 feedback is committed only if all gradients were finite.
 
 Among many senders, an exchange has two phases, and also compresses the mean: see `compression/reducers.py`. Checkpoints call the
@@ -48,8 +48,8 @@ from disttrain.strategies.roles import (
     overwrite,
     report_lost_errors,
 )
-from disttrain.worlds.messages import PLAIN, Attendance, Header
-from disttrain.worlds.part_owners import PartOwners, lone_owners, sends_directly
+from disttrain.worlds.group_lanes import GroupLanes, lanes_without_groups, sends_directly
+from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header
 from disttrain.worlds.weighing import Weights
 
 FEEDBACK_OF_ROW_COLUMN = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
@@ -61,7 +61,7 @@ KEEPS_SCALES = "keeps_scales"
 
 
 class _Exchanged(NamedTuple):
-    """A step's exchange that is not committed yet."""
+    """A step's exchange whose error feedback is not committed yet. Only an elastic run needs the last two fields."""
 
     finite: Tensor
     header: Header
@@ -80,7 +80,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     def __init__(self, config: "CompressedConfig") -> None:
         super().__init__(config)
         self.mean: CompressedMean | GroupedMean = CompressedMean(config)
-        self._lone_owners: PartOwners | None = None
+        self._lanes_without_groups: GroupLanes | None = None
         # A checkpoint may change these three: see rearrange().
         self._relays_parts = True  # whether a sharded worker whose leader sends for it may take two phases
         self._packing = packing_for(config)
@@ -100,7 +100,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         self.mean = mean  # frees the old states before the new ones are allocated
         if self._is_relayed:
             self._packing = Packing.BY_WIDTH
-        if self.owners is None and self._packing is not Packing.TILES:
+        if self.group_lanes is None and self._packing is not Packing.TILES:
             mean.begin(layout, self.world, self.x.dtype, self.x.device, self.seed, whole=whole, relays_parts=self._relays_parts)
         else:
             self.mean = GroupedMean(self.config, self._senders(), layout, whole, self.x, self.seed, self._packing)
@@ -112,14 +112,14 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     @property
     def _is_relayed(self) -> bool:
         """Whether a hub or a sharded worker's leader passes the messages on. Both need a payload for each parameter."""
-        return self.owners is None and not sends_directly(self.world)
+        return self.group_lanes is None and not sends_directly(self.world)
 
-    def _senders(self) -> PartOwners:
-        if self.owners is not None:
-            return self.owners
-        if self._lone_owners is None:
-            self._lone_owners = lone_owners(self.world)
-        return self._lone_owners
+    def _senders(self) -> GroupLanes:
+        if self.group_lanes is not None:
+            return self.group_lanes
+        if self._lanes_without_groups is None:
+            self._lanes_without_groups = lanes_without_groups(self.world)
+        return self._lanes_without_groups
 
     def _repack(self) -> None:
         """Moves the states into tiles, or out of them, if a checkpoint had them otherwise than this run needs them."""
@@ -138,27 +138,27 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
 
     def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Returns the gradients' mean. The step ends when all of its parameters were reduced."""
-        self._open(units)
+        self._note_params(units)
         if isinstance(self.mean, CompressedMean):
             means = self._reduce_alone(self.mean, units, gradients, overwrites=False)
             return [mean.to(gradient.dtype) for gradient, mean in zip(gradients, means, strict=True)]
-        means = self.mean.by_parts.reduce(units, gradients)
-        self._close_in_a_group(self.mean)
+        means = self.mean.pipeline.reduce(units, gradients)
+        self._end_exchange_in_groups(self.mean)
         return means
 
     def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
-        self._open(params)
+        self._note_params(params)
         if isinstance(self.mean, CompressedMean):
             overwrite(gradients, self._reduce_alone(self.mean, params, gradients, overwrites=True))
             return
-        self.mean.by_parts.reduce_(params, gradients)
-        self._close_in_a_group(self.mean)
+        self.mean.pipeline.reduce_(params, gradients)
+        self._end_exchange_in_groups(self.mean)
 
     def before_the_first_job(self) -> None:
-        """Commits the last step, unless a driver has. Inside a job, that would cost the host its lead over the GPU."""
+        """Commits the last step, unless that has been done. Inside a job, that would cost the host its lead over the GPU."""
         self.settle()
 
-    def _open(self, params: Sequence[ParameterSlice]) -> None:
+    def _note_params(self, params: Sequence[ParameterSlice]) -> None:
         """Notes that ``params`` are reduced now, and begins a step if they are its first."""
         names = {param.name for param in params}
         was_interrupted = bool(names & self._reduced)  # a parameter comes again before all have come
@@ -187,26 +187,26 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         lane = self.gradients or self.world
         header = self.world.header(0, self.work, lambda: self.context.validity.next_gradient(self.x))
         if header.update is None:  # not an elastic run, so the gradients are weighted by their work already
-            header = PLAIN
+            header = EMPTY_HEADER
         if is_compressed:
             means, finite, attendance = mean.exchange_update(lane, params, unscaled, header, may_be_unused, overwrites=overwrites)
         else:
             means, finite, attendance = mean.exchange_plainly(lane, params, unscaled, header)
         self._finite_flags.append(finite)
         if len(self._reduced) == len(self.layout.params):
-            self._close(_Exchanged(torch.stack(self._finite_flags).all(), header, attendance))
+            self._end_exchange(_Exchanged(torch.stack(self._finite_flags).all(), header, attendance))
         if scale is not None:
             if not is_built_in(mean.feedback):  # a user's rule might return its own states, which must not be scaled
                 means = [tensor.clone() for tensor in means]
             torch._foreach_mul_(means, scale)
         return means
 
-    def _close_in_a_group(self, mean: GroupedMean) -> None:
+    def _end_exchange_in_groups(self, mean: GroupedMean) -> None:
         """Ends the step's exchange if all parameters have come. With groups, every worker counts, and all count equally."""
         if len(self._reduced) == len(self.layout.params):
-            self._close(_Exchanged(mean.was_finite(), PLAIN, self.world.everybody(Weights(self.world.size))))
+            self._end_exchange(_Exchanged(mean.was_finite(), EMPTY_HEADER, self.world.everybody(Weights(self.world.size))))
 
-    def _close(self, exchanged: _Exchanged) -> None:
+    def _end_exchange(self, exchanged: _Exchanged) -> None:
         """Ends the step's exchange. Reading ``finite`` would wait for a GPU, so there the commit comes later."""
         self.context.validity.note(exchanged.attendance)
         self._reduced = set()
@@ -223,7 +223,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         assert self.gradients is not None
         with self.gradients.on_its_stream():
             self._finite = bool(finite)
-        if self.owners is None and self.world.shard_group.size > 1:
+        if self.group_lanes is None and self.world.shard_group.size > 1:
             # A sharded worker's processes must all commit, or none. A GroupedMean has compared their flags already.
             self._finite = not self._in_any_process(not self._finite)
         if self._finite:
@@ -329,13 +329,13 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         # This is how the saved run has joined the parameters, and cut them into parts.
         if size == 1 and not are_tiles:
             packing = Packing.APART
-        stacking = plan_for(self.config, self.layout, self.layout, size, servers, packing)
+        plan = plan_for(self.config, self.layout, self.layout, size, servers, packing)
         rule = self.config.feedback
         has_all = without_index(saved[0]).keys() >= {*rule.local, *rule.shared}
-        if isinstance(mean, GroupedMean) and has_all and size == self.group_size and stacking.stacks == mean.stacking.stacks:
+        if isinstance(mean, GroupedMean) and has_all and size == self.group_size and plan.stacks == mean.plan.stacks:
             mean.adopt(saved)
         else:
-            mean.take_whole(whole_states(saved, self.config, self.layout, stacking))
+            mean.take_whole(whole_states(saved, self.config, self.layout, plan))
 
     @property
     def description(self) -> str:

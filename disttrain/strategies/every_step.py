@@ -21,8 +21,8 @@ from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import OnlyAveragesGradients, overwrite
+from disttrain.worlds.group_lanes import check_division
 from disttrain.worlds.messages import Packed, Result
-from disttrain.worlds.part_owners import check_division
 from disttrain.worlds.parts import cut
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 from disttrain.worlds.world import World
@@ -54,13 +54,13 @@ class DDPCast(OnlyAveragesGradients, InGroups):
         super().arrange(group_size)
         self._dtype = DTYPES[self.config.dtype]
         self._by_parts: ByParts | None = None
-        owners = self.owners
-        if owners is not None:  # each worker of a group averages its own part, with that part's owners in the other groups
+        group_lanes = self.group_lanes
+        if group_lanes is not None:  # each worker of a group averages its own part, with that part's owners in the other groups
             # Rounding ignores shapes, so the parameters are joined FLAT before they are cut into parts.
-            stacking = Stacking(self.layout, lambda _: FLAT, owners.num_parts, owners.number)
+            stacking = Stacking(self.layout, lambda _: FLAT, group_lanes.num_parts, group_lanes.num_groups)
             # `local_rank` is a worker's rank in its group, `own` its parts, and across[local rank] its lane to the other groups.
             self._by_parts = ByParts(
-                owners, stacking, lambda local_rank, _, own, __: self._rounded_means(own, owners.across[local_rank])
+                group_lanes, stacking, lambda local_rank, _, own, __: self._rounded_means(own, group_lanes.across[local_rank])
             )
 
     def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:

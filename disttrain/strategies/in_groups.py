@@ -12,7 +12,7 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import HasArrangement, ReducesInPlace
-from disttrain.worlds.part_owners import PartOwners, owners_in
+from disttrain.worlds.group_lanes import GroupLanes, group_lanes_for
 from disttrain.worlds.world import World
 
 
@@ -20,27 +20,27 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
     """Divides the workers into groups of the config's ``group_size``, or else by their hosts. A sharded host is one worker.
 
     Attributes:
-        owners: the processes that each send a part of the gradients; None if every worker sends all of its own.
+        group_lanes: the processes that each send a part of the gradients; None if every worker sends all of its own.
     """
 
     replicated = True
     lockstep = True
-    owners: PartOwners | None = None
+    group_lanes: GroupLanes | None = None
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        if self.owners is None:
+        if self.group_lanes is None:
             self.arrange(self.config.group_size or world.hosts.group_size)
         else:  # widen() begins again, with the same groups
             self.arrange(self.group_size)
 
     def arrange(self, group_size: int) -> None:
         """Creates the groups' lanes. A subclass then lays out its state."""
-        self.owners = owners_in(self.world, group_size)
+        self.group_lanes = group_lanes_for(self.world, group_size)
 
     @property
     def group_size(self) -> int:
-        return 1 if self.owners is None else self.owners.num_parts
+        return 1 if self.group_lanes is None else self.group_lanes.num_parts
 
     @property
     def arrangement(self) -> dict[str, int]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
@@ -301,7 +301,7 @@ def running_statistics(module: nn.Module) -> dict[str, Tensor]:
 
 def saved_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Returns the tensors that training can change and a checkpoint holds: trained parameters and persistent buffers."""
-    for part in sharded_parts(module):
+    for part in fsdp_modules_of(module):
         part.reshard()  # an evaluation leaves whole copies in place of some parameters
     saved = {id(each) for each in module.state_dict(keep_vars=True).values()}
     trained = {name: each.detach() for name, each in module.named_parameters() if each.requires_grad}

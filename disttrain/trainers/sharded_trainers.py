@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.log import logger
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
@@ -31,7 +31,7 @@ def shards_its_model(trainer: Any) -> bool:
     if type(getattr(trainer, "strategy", None)).__name__ == "ModelParallelStrategy":
         return True
     model = getattr(trainer, "model", None)
-    return bool(getattr(trainer, "is_fsdp_enabled", False) or (isinstance(model, nn.Module) and sharded_parts(model)))
+    return bool(getattr(trainer, "is_fsdp_enabled", False) or (isinstance(model, nn.Module) and fsdp_modules_of(model)))
 
 
 def has_tensor_parallelism(trainer: Any) -> bool:
@@ -116,6 +116,6 @@ def without_steps(attached: Attachment) -> Iterator[None]:
     The strategy would count that as a step of training.
     """
     with ExitStack() as stack:
-        for optimizer in members_of(attached.optimizer) if sharded_parts(attached.module) else ():
+        for optimizer in members_of(attached.optimizer) if fsdp_modules_of(attached.module) else ():
             stack.enter_context(wrapped(optimizer, "step", lambda *_, **__: None))
         yield

@@ -7,9 +7,9 @@ Begin with `world.py`, which defines the collectives and the lanes that run them
 - `elastic_runs/worlds/elastic_world.py`, an add-on: workers that may join and leave, connected through a hub or a bucket;
 - `sharded_world.py`: wraps one of the last two, for a worker that is sharded over several processes.
 
-`hosts.py` says which workers share a host. Each of these sends a part (`part_owners.py`), and for rounds they are one worker
-(`host_world.py`). `bounded_mean.py` averages models so that an entry on which all agree keeps its bits.
-`in_flight.py` runs one job of a lane. `process/` starts, connects and ends the processes themselves.
+`hosts.py` says which workers share a host. Each of these sends a part (`group_lanes.py`), and for rounds they are one worker
+(`host_world.py`). `bounded_mean.py` averages models so that an entry on which all agree keeps its bits. `in_flight.py` runs one
+job of a lane. `process/` starts, connects and ends the processes themselves.
 """
 
 from importlib import import_module

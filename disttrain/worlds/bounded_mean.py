@@ -10,7 +10,7 @@ L counts the workers of this process.
 
 from torch import Tensor
 
-from disttrain.worlds.messages import PLAIN, Floats, Header, Message
+from disttrain.worlds.messages import EMPTY_HEADER, Floats, Header, Message
 from disttrain.worlds.parts import cut
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import World
@@ -19,7 +19,7 @@ from disttrain.worlds.world import World
 def bounded_mean(world: World, x: Tensor, weights: Tensor | None = None) -> Tensor:
     """Averages ``x [L, d]`` over all workers to ``[1, d]``; with ``weights [L, 1]``, these are relative to each other."""
     if world.elastic and weights is None:
-        return guarded_mean(world, x, PLAIN, otherwise=x)
+        return guarded_mean(world, x, EMPTY_HEADER, otherwise=x)
     if weights is None and _is_all_reduced(x.shape[1], world.size):
         return world.mean(x)
     terms = world.transpose(cut(x, world.size)).transpose(0, 1)  # [size, L, part]

@@ -1,9 +1,9 @@
 """A world whose workers are hosts, for strategies with rounds.
 
-The workers of a host average their gradients in every step, and so have one model. Each of them keeps, codes and sends one part
-of what the host exchanges after a round, to the workers that have the same part on the other hosts: see `part_owners.py`. These
-messages take gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are joined
-inside the host by nccl, and therefore in the loop's thread.
+The workers of a host average their gradients in every step, and so have one model. Each of them keeps, compresses and sends one
+part of what the host exchanges after a round, to the workers that have the same part on the other hosts: see `group_lanes.py`.
+These messages take gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are
+joined inside the host by nccl, and therefore in the loop's thread.
 
 Any group of consecutive workers may stand for a host. Its lanes run inside a host, or across the hosts at one local rank.
 """
@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from disttrain.core.tensors import joined
+from disttrain.worlds.group_lanes import in_groups, lanes_inside
 from disttrain.worlds.messages import ONE_VECTOR, Codec
-from disttrain.worlds.part_owners import in_groups, lanes_inside
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import InFlight, Lane, MixingRound, World
 
@@ -33,11 +33,11 @@ class HostWorld(World):
 
     def __init__(self, world: World, group_size: int, has_shards: bool = False) -> None:
         num_parts = 1 if has_shards else group_size
-        self.owners = in_groups(world, group_size, num_parts, in_step=False)
+        self.group_lanes = in_groups(world, group_size, num_parts, in_step=False)
         self.group_size = group_size
         self.has_one_vector = not has_shards
-        self.local_ranks = range(min(self.owners.across), max(self.owners.across) + 1)
-        self._across = list(self.owners.across.values())
+        self.local_ranks = range(min(self.group_lanes.across), max(self.group_lanes.across) + 1)
+        self._across = list(self.group_lanes.across.values())
         # over_parts() may run in a job, so it needs a lane of its own. A lane has rows only in its members' processes.
         self._for_sums = next(lane for lane in lanes_inside(world, group_size, "sums", in_step=False) if len(lane.rows))
         self._for_sums.traffic = Traffic()  # not counted with the rest, because a simulation sends nothing there
@@ -53,7 +53,7 @@ class HostWorld(World):
     @property
     def inside(self) -> Sequence[Lane]:
         """For each host of this process, the lane of its workers. Only the loop's thread and DDP's hook may use it."""
-        return self.owners.inside
+        return self.group_lanes.inside
 
     def of_hosts(self, x: Tensor) -> Tensor:
         """Returns a row for each host, from rows ``[L, d]`` that are equal inside each."""

@@ -148,7 +148,7 @@ class Header(NamedTuple):
     """Lets the guards of an elastic run leave out rows that are not finite, or far too large. Other runs ignore it."""
 
 
-PLAIN = Header()
+EMPTY_HEADER = Header()
 """The default header: rows count equally, and no guard checks them."""
 
 
@@ -203,7 +203,7 @@ class Message(NamedTuple):
 
     rows: Tensor
     codec: Codec = Codec()
-    header: Header = PLAIN
+    header: Header = EMPTY_HEADER
     needs: Callable[[Sequence[int], Sequence[int | None]], list[int]] | None = None
     """Limits what this process downloads in an elastic run; None: all rows. It takes an attendance's ``contributors`` and
     ``indices``, and returns the indices of the rows that the result is to have. ``header.work`` must then be None, and a

@@ -151,9 +151,7 @@ class ShardedWorld(WorldWrapper):
         lane.debug = self.debug
         lane.shard_group = self.shard_group
         lane.part = self.part
-        lane.hosts = self.inner.hosts._replace(
-            copies=float(self.shard_group.size)
-        )  # each process of the shard group has such a lane
+        lane.hosts = self.inner.hosts._replace(copies=float(self.shard_group.size))  # each of its processes has such a lane
         return lane
 
     def lane_inside(self, name: str) -> Lane:
@@ -355,7 +353,7 @@ class PeersLane(ShardedLane):
 
         @wraps(exchange)
         def job() -> Result:
-            own = Traffic(coding=self.traffic.coding)  # fresh counters, for this process and this exchange alone
+            own = Traffic(coding=self.traffic.compression)  # fresh counters, for this process and this exchange alone
             self._peers.traffic = own
             result = exchange(self._peers, *vectors)
             self._count(own)

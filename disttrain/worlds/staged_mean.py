@@ -14,7 +14,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from disttrain.worlds.bounded_mean import mean_between
-from disttrain.worlds.messages import PLAIN, Header, Message, Result
+from disttrain.worlds.messages import EMPTY_HEADER, Header, Message, Result
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World
 
@@ -78,7 +78,7 @@ def mean_in_stages(world: World, x: Tensor, header: Header, otherwise: Tensor) -
         if len(batches) == 1:
             return Result(x[:1], is_mean=True, attendance=attendance)
         stage = Stage([_joined(batch) for batch in batches])
-        header = PLAIN  # the guards check only the first stage
+        header = EMPTY_HEADER  # the guards check only the first stage
 
 
 def _joined(parties: Sequence[Party]) -> Party:

@@ -22,7 +22,7 @@ from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
 from disttrain.worlds.alignment import send_aligned
-from disttrain.worlds.coding_time import KIND
+from disttrain.worlds.compression_time import KIND
 from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.in_flight import is_in_the_background, name_of
 from disttrain.worlds.job_queue import JobQueue
@@ -334,7 +334,7 @@ class TorchLane(TorchWorld, Lane):
         self._running = ""  # the name of the job that runs now
         self._job_thread_id = 0
         self._broken: BaseException | None = None  # the error of the job that has failed
-        self.runs_at_once = runs_at_once(self)
+        self.runs_inline = runs_inline(self)
 
     def start(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         return self._start(job, arguments, holds_arguments=False)
@@ -343,18 +343,18 @@ class TorchLane(TorchWorld, Lane):
         if self.is_inside:
             raise LaneError(f"{name_of(job)} was started by a job on its own {self.name}, and would wait for it for ever")
         in_flight = InFlight(self.traffic, job, arguments, self._stream, self.debug, holds_arguments)
-        if self.runs_at_once:
+        if self.runs_inline:
             self._run(in_flight)
         else:
             self._enqueue(in_flight)
         return in_flight
 
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+    def start_overlapping(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
         """With nccl, alternates between two streams, so that one job's kernels need not wait for the last job's message.
 
         The messages keep the order in which they were launched.
         """
-        if not self.runs_at_once or self._stream is None:
+        if not self.runs_inline or self._stream is None:
             return self.start(job, *arguments)
         if self._other_stream is None:
             self._other_stream = SideStream(self.device)
@@ -369,7 +369,7 @@ class TorchLane(TorchWorld, Lane):
         self._running = name_of(in_flight.job)
         if self._broken is None:
             with self.traffic.during(self.row, self._running):
-                self._broken = in_flight.run(self.traffic.coding.job(self.device))
+                self._broken = in_flight.run(self.traffic.compression.job(self.device))
         else:
             in_flight.fail(self._broken)  # the workers are out of step here: later jobs would hang or return wrong values
         self._running = ""
@@ -386,7 +386,7 @@ class TorchLane(TorchWorld, Lane):
 
         @wraps(call)
         def send() -> Tensor:
-            with self.traffic.coding.message(self.device) as interval:
+            with self.traffic.compression.message(self.device) as interval:
                 result = call()
                 interval[KIND] = result.numel()
                 return result
@@ -427,6 +427,6 @@ class NcclLane(TorchLane):
         return in_flight.result()
 
 
-def runs_at_once(lane: TorchLane) -> bool:
+def runs_inline(lane: TorchLane) -> bool:
     """Returns whether a lane runs its jobs in the caller's thread, as it does if nccl sends."""
     return lane.device.type == "cuda" and lane.has_nccl

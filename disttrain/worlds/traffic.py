@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields
 
 import torch
 
-from disttrain.worlds.coding_time import CodingTime, Moment, moment_on
+from disttrain.worlds.compression_time import CompressionTime, Moment, moment_on
 from disttrain.worlds.trace import Trace
 from disttrain.worlds.waits import Cause
 
@@ -54,7 +54,7 @@ class Traffic:
     """Whether the run's workers are on several hosts."""
     coding_seconds: float = 0.0
     """The part of ``exposed_seconds`` in which this worker's lanes have computed, and sent nothing."""
-    coding: CodingTime = field(default_factory=CodingTime, compare=False, repr=False)
+    compression: CompressionTime = field(default_factory=CompressionTime, compare=False, repr=False)
 
     def add(self, payload_bytes: int, wire_bytes: int, host_bytes: int | None = None) -> None:
         """Counts a collective. Without ``host_bytes`` it counts as a ring of all workers, which leaves each host once."""
@@ -75,7 +75,7 @@ class Traffic:
         now = time.perf_counter()
         with _COUNTERS_LOCK:
             self.exposed_seconds += seconds
-            self.coding_seconds += self.coding.within(now - seconds, seconds)
+            self.coding_seconds += self.compression.within(now - seconds, seconds)
         if self.trace is not None:
             self.trace.add(EXPOSED, what, now - seconds, now)
 
@@ -155,11 +155,11 @@ class Traffic:
         seconds = start.elapsed_time(end) / 1000
         if seconds > 0:
             self.exposed_seconds += seconds
-            self.coding_seconds += self.coding.within(start, seconds)
+            self.coding_seconds += self.compression.within(start, seconds)
             self._counted_until = end
 
     def forget_waiting(self, seconds: float, coding_seconds: float = 0.0) -> None:
-        """Sets the exposed time and its part for coding back to these values, and drops the GPU stalls not counted yet."""
+        """Sets the exposed time and its part for compressing back to these values, and drops the GPU stalls not counted yet."""
         with _COUNTERS_LOCK:
             self._stalls = []
             self.exposed_seconds = seconds

@@ -401,7 +401,7 @@ class Lane(World):
 
     rows: Tensor
     """int64: the members that live in this process, as indices into its tensors ``[L, ...]``; empty if there is none."""
-    runs_at_once = False
+    runs_inline = False
     """Whether jobs run in the thread that starts them, as with nccl, which blocks only the GPU."""
 
     @property
@@ -422,8 +422,8 @@ class Lane(World):
         """Runs a job after the earlier ones, and returns its result. With nccl, it runs on the caller's stream."""
         return self.start(job).take()
 
-    def start_beside(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
-        """Like :meth:`start`, for a job that needs nothing of the one before. A GPU may code one while it sends the other.
+    def start_overlapping(self, job: Callable[..., Any], *arguments: Any) -> InFlight:
+        """Like :meth:`start`, for a job that needs nothing of the one before. A GPU may compress one while it sends the other.
 
         Take the results of such jobs before the lane gets any other. Read large ones by ``InFlight.borrowed``, or a GPU
         reserves memory for all that the host has launched ahead of it.

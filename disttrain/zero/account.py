@@ -5,9 +5,9 @@ from typing import Any
 
 from disttrain.core.formatting import readable_bytes, readable_seconds
 from disttrain.core.log import logger
-from disttrain.driver.gain import ExchangeTimes, OwnExchange, advice_entries, gain_entries
+from disttrain.driver.gain import BaselineTraffic, ExchangeTimes, advice_entries, gain_entries
 from disttrain.driver.summary import network_lines
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 from disttrain.zero.backend import sent_by_deepspeed
@@ -27,7 +27,7 @@ class ZeroAccount:
     """Counts into the traffic of a ``world``. That includes what DeepSpeed has sent itself, up to the last step.
 
     Attributes:
-        own: what DeepSpeed would have sent without disttrain.
+        baseline: what DeepSpeed would have sent without disttrain.
         steps: the steps of all engines' optimizers.
         has_a_route: whether the collectives of an engine that trains have been replaced.
     """
@@ -35,7 +35,7 @@ class ZeroAccount:
     has_a_route = False
 
     def __init__(self, strategy: str, world: World) -> None:
-        self.own = OwnExchange("DeepSpeed", is_estimate=True)
+        self.baseline = BaselineTraffic("DeepSpeed", is_estimate=True)
         self.steps = 0
         self.traffic = world.traffic
         self._strategy = strategy
@@ -61,11 +61,11 @@ class ZeroAccount:
         passed_by = sent_by_deepspeed() - self._sent_by_deepspeed
         self._sent_by_deepspeed += passed_by
         self.traffic.add(passed_by, passed_by)
-        self.own.num_bytes += passed_by
-        self.own.cast_bytes += passed_by
+        self.baseline.num_bytes += passed_by
+        self.baseline.cast_bytes += passed_by
         if self.steps <= STEPS_TO_NOTICE:
-            self._first_steps.append((passed_by, self.own.num_bytes - self._own_bytes))
-            self._own_bytes = self.own.num_bytes
+            self._first_steps.append((passed_by, self.baseline.num_bytes - self._own_bytes))
+            self._own_bytes = self.baseline.num_bytes
         if self.steps == STEPS_TO_NOTICE and self.has_a_route:
             self._warn_of_what_passes_by()
 
@@ -88,9 +88,11 @@ class ZeroAccount:
             "exposed_seconds": traffic.exposed_seconds if self.has_a_route else None,
             "coding_seconds": traffic.coding_seconds,
         }
-        times = ExchangeTimes(self.steps, seconds, traffic.coding_seconds - compiling.seconds, traffic.coding.sending_seconds())
+        times = ExchangeTimes(
+            self.steps, seconds, traffic.coding_seconds - compiling.seconds, traffic.compression.sending_seconds()
+        )
         sent_bytes = traffic.host_bytes if traffic.spans_hosts else traffic.wire_bytes
-        return summary | gain_entries(self.own, 0) | advice_entries(self._strategy, sent_bytes, self.own, times)
+        return summary | gain_entries(self.baseline, 0) | advice_entries(self._strategy, sent_bytes, self.baseline, times)
 
     def log_the_gain(self) -> None:
         if self.steps and self.has_a_route and logs_for_host(self._world):

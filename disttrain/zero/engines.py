@@ -12,7 +12,7 @@ from torch.compiler import disable as uncompiled
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, wrapped
 from disttrain.driver.full_shard.proof import refuse_a_difference
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.zero.account import ZeroAccount
 from disttrain.zero.flat_gradients import FlatGradients
@@ -45,33 +45,33 @@ class ServedEngine:
                 if engine.fp16_enabled():
                     exchange.loss_scale = lambda: engine.optimizer.loss_scale
                 serve = self._serve_stage_3 if engine.zero_optimization_stage() == 3 else self._serve_flat_groups
-                self.description = serve(exchange, account.own, undo)
+                self.description = serve(exchange, account.baseline, undo)
             undo.enter_context(engine.module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
             undo.enter_context(wrapped(engine, "step", self._step))
             _SERVED[engine.module] = ref(self)
             undo.callback(_SERVED.pop, engine.module)
             self._undo = undo.pop_all()
 
-    def _serve_stage_3(self, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> str:
+    def _serve_stage_3(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
         engine = self._engine
-        weights = Stage3Weights(engine, exchange, own, undo)
+        weights = Stage3Weights(engine, exchange, baseline, undo)
         undo.enter_context(wrapped(engine, "destroy", self._destroy))
         if trains(engine):
-            Stage3Gradients(engine, exchange, weights.copy_bytes, own, undo)
+            Stage3Gradients(engine, exchange, weights.copy_bytes, baseline, undo)
             return exchange.description(weights.copy_bytes)
         if not exchange.keeps_a_copy:
             return "the weights of a frozen engine travel exactly in every gather, because no copy of them is kept"
         size = readable_bytes(weights.copy_bytes)
         return f"the weights of a frozen engine travel only if they change. Their copy takes {size} in each process"
 
-    def _serve_flat_groups(self, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> str:
+    def _serve_flat_groups(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
         engine = self._engine
         groups = [FlatGroup(engine.optimizer, index, exchange.hosts) for index in range(len(engine.optimizer.bit16_groups))]
         are_as_expected = all(group.is_as_deepspeed_has_it() for group in groups)
         what = "" if are_as_expected else "it lays out the partitions in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", library(), what)
-        self._flat_weights = FlatWeights(engine, groups, exchange, own, undo)
-        gradients = FlatGradients(engine, groups, exchange, own, undo)
+        self._flat_weights = FlatWeights(engine, groups, exchange, baseline, undo)
+        gradients = FlatGradients(engine, groups, exchange, baseline, undo)
         return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {exchange.how_weights_travel}. The "
                 f"host's sums of the gradients take {readable_bytes(gradients.sums_bytes)} in each process")  # fmt: skip
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import transpose_wire_bytes
 from disttrain.worlds.world import InFlight
@@ -74,11 +74,13 @@ class _HostSums:
 class FlatGradients:
     """Serves the gradients of an ``engine`` until ``undo`` is closed. ``own`` counts what DeepSpeed would send."""
 
-    def __init__(self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, own: OwnExchange, undo: ExitStack) -> None:
+    def __init__(
+        self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack
+    ) -> None:
         optimizer = engine.optimizer
         self._engine = engine
         self._exchange = exchange
-        self._own = own
+        self._baseline = baseline
         self._sent_dtype = optimizer.communication_data_type
         self._prove(groups[0].own.to(self._sent_dtype))
         dtype = torch.promote_types(self._sent_dtype, optimizer.gradient_accumulation_dtype)
@@ -116,8 +118,8 @@ class FlatGradients:
             return
         inside = self._exchange.hosts.inside
         flat = torch.cat([gradient for _, gradient in self._bucket]).to(self._sent_dtype)
-        self._in_flight = ([parameter for parameter, _ in self._bucket], inside.start_beside(inside.mean, flat[None]))
-        self._own.num_bytes += ring_bytes("all_reduce", flat.nbytes, flat.is_cuda)
+        self._in_flight = ([parameter for parameter, _ in self._bucket], inside.start_overlapping(inside.mean, flat[None]))
+        self._baseline.num_bytes += ring_bytes("all_reduce", flat.nbytes, flat.is_cuda)
         self._bucket = []
         self._bucket_entries = 0
 
@@ -145,7 +147,7 @@ class FlatGradients:
         if sends:
             self._has_unsent_sums = False
             entries = sum(sums.group.buffer.numel() for sums in self._sums)
-            self._own.cast_bytes += 2 * transpose_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
+            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
 
     def _replay(self, group: FlatGroup, own: Tensor) -> None:
         for parameter, entries, _, columns in group.slices_for(self._exchange.hosts.host):

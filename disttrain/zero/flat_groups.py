@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Range, Ranges, Row, Shard
+from disttrain.strategies.full_shard.messages import RowOfShards, Shard, ShardRange, ShardRanges
 
 
 class FlatSlice(NamedTuple):
@@ -62,7 +62,7 @@ class FlatGroup:
     # --- the layout ----------------------------------------------------------------------------------------------------
 
     def _slices_of(self, parameter: Tensor) -> Iterator[FlatSlice]:
-        for host, owner in enumerate(self._hosts.owners):
+        for host, owner in enumerate(self._hosts.peer_ranks):
             offset = self._offsets[parameter] - owner * self.width
             columns = slice(max(offset, 0), min(offset + parameter.numel(), self.width))
             if columns.start < columns.stop:
@@ -75,12 +75,12 @@ class FlatGroup:
         """Returns the columns in which any of the handled rows has one of the ``parameters``. They may overlap."""
         return [flat_slice.columns for each in parameters for flat_slice in self.slices.get(each, ())]
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[RowOfShards]:
         return [tuple(shard for _, shard in self._shards_for(host)) for host in range(self._hosts.num_hosts)]
 
-    def ranges(self) -> tuple[Ranges, ...]:
+    def ranges(self) -> tuple[ShardRanges, ...]:
         hosts = range(self._hosts.num_hosts)
-        return tuple(tuple(Range.of(shard, column) for column, shard in self._shards_for(host)) for host in hosts)
+        return tuple(tuple(ShardRange.of(shard, column) for column, shard in self._shards_for(host)) for host in hosts)
 
     def _shards_for(self, host: int) -> Iterator[tuple[int, Shard]]:
         """Yields shards that cover a row, each after its first column. DeepSpeed's padding becomes shards too."""

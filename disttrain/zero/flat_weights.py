@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_all_gather
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import send_differences_, send_exactly_
 from disttrain.strategies.full_shard.writes import WriteWatch
@@ -37,11 +37,13 @@ WRITTEN = "note: the program changes weights outside DeepSpeed's step. Each time
 class FlatWeights:
     """Serves the weights of an ``engine`` until ``undo`` is closed. ``own`` counts what DeepSpeed would send."""
 
-    def __init__(self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, own: OwnExchange, undo: ExitStack) -> None:
+    def __init__(
+        self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack
+    ) -> None:
         self._optimizer = engine.optimizer
         self._groups = groups
         self._exchange = exchange
-        self._own = own
+        self._baseline = baseline
         prove_all_gather(exchange, groups[0].own, self._by_deepspeed, library())
         self._parameters = [parameter for group in groups for parameter in group.slices]
         self._writes = WriteWatch(self._vectors)
@@ -76,7 +78,7 @@ class FlatWeights:
         from deepspeed.runtime.zero import stage_1_and_2
 
         gather: Callable[[], None] = self._gather_exactly
-        if self._exchange.of_weights is not None and not self._begins_anew:
+        if self._exchange.weight_compressor is not None and not self._begins_anew:
             gather = partial(self._gather_differences, [group.own.clone() for group in self._groups], self._written_anywhere())
         with replaced(stage_1_and_2, "all_gather_dp_groups", lambda *_, **__: self._gather(gather)):
             return step(*args, **kwargs)
@@ -86,15 +88,17 @@ class FlatWeights:
         self._writes.compare()
         flags = self._exchange.hosts.largest(self._writes.have_changed.to("cpu", torch.uint8)).tolist()
         if any(flags):
-            self._exchange.tell_once(WRITTEN)
+            self._exchange.log_once(WRITTEN)
         return [parameter for parameter, flag in zip(self._parameters, flags, strict=True) if flag]
 
     def _gather(self, gather: Callable[[], None]) -> None:
         gather()
         self._steps += 1
         self._begins_anew = False
-        self._own.num_bytes += sum(ring_bytes("all_gather", each.buffer.nbytes, each.buffer.is_cuda) for each in self._groups)
-        if self._exchange.of_weights is not None:
+        self._baseline.num_bytes += sum(
+            ring_bytes("all_gather", each.buffer.nbytes, each.buffer.is_cuda) for each in self._groups
+        )
+        if self._exchange.weight_compressor is not None:
             self._writes.note()
             self._writes.have_changed.zero_()
 
@@ -116,11 +120,11 @@ class FlatWeights:
     def _send(self, group: FlatGroup, new: Tensor, written: list[slice]) -> None:
         """Brings the rows that this process handles near each host's ``new`` partition."""
         exchange = self._exchange
-        assert exchange.of_weights is not None
+        assert exchange.weight_compressor is not None
         if sum(columns.stop - columns.start for columns in written) < group.width:
             send_exactly_(exchange.hosts, group.copy, new, written)
-            messages = exchange.plan(group.ranges(), exchange.of_weights)
-            are_finite = send_differences_(exchange.hosts, group.copy, new, messages, exchange.of_weights)
+            messages = exchange.plan(group.ranges(), exchange.weight_compressor)
+            are_finite = send_differences_(exchange.hosts, group.copy, new, messages, exchange.weight_compressor)
             if torch.cat(are_finite).all():  # one weight that is not finite spoils its whole message
                 return
         send_exactly_(exchange.hosts, group.copy, new, [slice(0, group.width)])
@@ -163,7 +167,7 @@ class FlatWeights:
         if self._is_settled or (prefix and not is_the_model):
             return
         if self._meetings.all_turn_up(self._steps):
-            self._exchange.tell_once(ASKED_FOR)
+            self._exchange.log_once(ASKED_FOR)
             self.settle()
         elif not self._has_warned:
             self._has_warned = True

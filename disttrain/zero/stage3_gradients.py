@@ -16,7 +16,7 @@ from torch import Tensor
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_reduce_scatter
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.worlds.traffic import transpose_wire_bytes
@@ -33,16 +33,16 @@ class Stage3Gradients:
         own: counts what DeepSpeed would send.
     """
 
-    def __init__(self, engine: Any, exchange: FullShard, copy_bytes: int, own: OwnExchange, undo: ExitStack) -> None:
+    def __init__(self, engine: Any, exchange: FullShard, copy_bytes: int, baseline: BaselineTraffic, undo: ExitStack) -> None:
         optimizer = engine.optimizer
         self._engine = engine
         self._exchange = exchange
         self._copy_bytes = copy_bytes
-        self._own = own
+        self._baseline = baseline
         trained = [parameter for group in optimizer.fp16_groups for parameter in group]
         self._names = {parameter: f"parameter {index}" for index, parameter in enumerate(trained)}
         self._entries = sum(map(shard_entries, trained))
-        self._held: dict[GradientBucket, int] = {}  # the buckets that have held sums in this step, with their entries
+        self._deferred: dict[GradientBucket, int] = {}  # the buckets that have deferred sums in this step, with their entries
         sample = without_padding(trained[0].ds_tensor, trained[0]).to(engine.device, optimizer.communication_data_type)
         prove_reduce_scatter(exchange, sample, 1 / exchange.world.size, self._by_deepspeed, library())
         undo.enter_context(wrapped(optimizer, AVERAGE_AND_SCATTER, self._average_and_scatter))
@@ -72,47 +72,47 @@ class Stage3Gradients:
         names = [self._names[each] for each in parameters]
         rows = rows_of(parameters, names, [buffer.dtype] * len(names), exchange.hosts)
         bucket = exchange.gradient_bucket(rows, buffer, exactly=True)
-        holds = not self._engine.is_gradient_accumulation_boundary() and self._can_hold
-        self._own.num_bytes += ring_bytes("reduce_scatter", buffer.nbytes, buffer.is_cuda)
-        if holds:
-            self._held[bucket] = buffer.shape[1]
+        defers = not self._engine.is_gradient_accumulation_boundary() and self._can_defer
+        self._baseline.num_bytes += ring_bytes("reduce_scatter", buffer.nbytes, buffer.is_cuda)
+        if defers:
+            self._deferred[bucket] = buffer.shape[1]
         else:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._own.cast_bytes += 2 * transpose_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
+            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
         own = buffer.new_empty(buffer.shape[1])
-        exchange.reduce_scatter_(bucket, own, buffer, 1 / size, names, holds)
+        exchange.reduce_scatter_(bucket, own, buffer, 1 / size, names, defers)
         shards = own.split([shard_entries(each) for each in parameters])
         return [without_padding(shard, parameter) for shard, parameter in zip(shards, parameters, strict=True)]
 
     @cached_property
-    def _can_hold(self) -> bool:
-        return self._exchange.can_hold(self._entries, self._copy_bytes)
+    def _can_defer(self) -> bool:
+        return self._exchange.can_defer(self._entries, self._copy_bytes)
 
     # --- sums that no bucket of the last pass has sent -----------------------------------------------------------------
 
     def _end_the_pass(self, epilogue: Callable[[], None]) -> None:
         epilogue()
-        have_buckets_changed = sum(self._held.values()) > self._entries  # more sums wait than there is memory for
+        have_buckets_changed = sum(self._deferred.values()) > self._entries  # more sums wait than there is memory for
         if self._engine.is_gradient_accumulation_boundary() or have_buckets_changed:
-            self._send_held()
+            self._send_deferred()
 
     def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._send_held()  # a loop may name the last pass after it has made it
+        self._send_deferred()  # a loop may name the last pass after it has made it
         return step(*args, **kwargs)
 
-    def _send_held(self) -> None:
+    def _send_deferred(self) -> None:
         from deepspeed.accelerator import get_accelerator
 
-        self._held.clear()
-        if not self._exchange.holds_sums:
+        self._deferred.clear()
+        if not self._exchange.has_deferred_sums:
             return
-        late = self._exchange.send_held()
+        late = self._exchange.send_deferred()
         parameters = [each for each, name in self._names.items() if name in late]
         self._engine.optimizer.partition_grads(parameters, [without_padding(late[self._names[p]], p) for p in parameters])
         get_accelerator().synchronize()  # as DeepSpeed's epilogue does, after which the CPU may read offloaded gradients
 
     def _zero_grad(self, zero_grad: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        self._held.clear()
-        self._exchange.drop_held(set(self._names.values()))
+        self._deferred.clear()
+        self._exchange.drop_deferred(set(self._names.values()))
         zero_grad(*args, **kwargs)
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from disttrain.compression.base import ceil_div
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Row, Shard
+from disttrain.strategies.full_shard.messages import RowOfShards, Shard
 
 
 def shard_entries(parameter: Any) -> int:
@@ -48,10 +48,12 @@ def whole_parameters(parameters: Sequence[Any], buffer: Tensor) -> list[Tensor]:
     return wholes
 
 
-def rows_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], hosts: HostGroups) -> list[Row]:
-    """Describes the shards of each process that ``hosts.owners`` lists."""
+def rows_of(
+    parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], hosts: HostGroups
+) -> list[RowOfShards]:
+    """Describes the shards of each process that ``hosts.peer_ranks`` lists."""
     described = list(zip(names, parameters, map(shard_entries, parameters), dtypes, strict=True))
     return [
         tuple(Shard(name, tuple(each.ds_shape), entries, dtype, owner * entries) for name, each, entries, dtype in described)
-        for owner in hosts.owners
+        for owner in hosts.peer_ranks
     ]

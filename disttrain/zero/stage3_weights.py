@@ -25,7 +25,7 @@ from disttrain.core.batching import in_batches
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import send_exactly_
 from disttrain.zero.backend import ring_bytes
@@ -52,7 +52,7 @@ class _CopiedParameters:
     def __init__(self, parameters: Sequence[Any], exchange: FullShard, is_trained: bool) -> None:
         self.parameters = parameters
         self.is_trained = is_trained
-        self.is_exact = not is_trained or exchange.of_weights is None
+        self.is_exact = not is_trained or exchange.weight_compressor is None
         names = [str(index) for index in range(len(parameters))]
         rows = rows_of(parameters, names, [each.ds_tensor.dtype for each in parameters], exchange.hosts)
         self.weights = exchange.weight_copy(rows, lambda: [each.ds_tensor for each in parameters], self.is_exact)
@@ -85,9 +85,9 @@ class _Gathering:
 class Stage3Weights:
     """Serves the gathers of an ``engine`` until ``undo`` is closed. ``own`` counts what DeepSpeed would send."""
 
-    def __init__(self, engine: Any, exchange: FullShard, own: OwnExchange, undo: ExitStack) -> None:
+    def __init__(self, engine: Any, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> None:
         self._exchange = exchange
-        self._own = own
+        self._baseline = baseline
         self._module = engine.module
         self._streams = torch.get_device_module(engine.device)  # on a CPU, they do nothing
         self._computing = self._streams.current_stream()
@@ -192,7 +192,7 @@ class Stage3Weights:
             self._gathering.wait_event(copy_group.refreshed)
         _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._copy_group_of[each].is_exact)
         whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
-        self._own.num_bytes += ring_bytes("all_gather", whole_bytes, self._exchange.world.device.type == "cuda")
+        self._baseline.num_bytes += ring_bytes("all_gather", whole_bytes, self._exchange.world.device.type == "cuda")
         return _Gathering(copied + others, self._start_gathering(copied, others))
 
     def _start_gathering(self, copied: list[Any], others: list[Any]) -> Callable[[], list[Tensor]]:

@@ -18,7 +18,7 @@ SHAPES = [(300, 64), (64,), (40, 64), (9, 64), (48, 8), (2, 40), (16, 3, 3, 3), 
 @contextmanager
 def small_stacks(entries=2**11):
     """Lets a small model have several stacks of a width, and parameters that fill several."""
-    of_tiles = patch.multiple(plan, LEAST_ENTRIES=entries, LEAST_FOR_AN_OWNER=1)
+    of_tiles = patch.multiple(plan, LEAST_ENTRIES=entries, LEAST_FOR_A_SLICE=1)
     with of_tiles, patch.multiple(stacks, LEAST_ENTRIES=entries, LEAST_FOR_A_SERVER=1):
         yield
 
@@ -59,7 +59,7 @@ def entries_of(strategy):
     numbers = {param.name: param.flat(torch.arange(1.0, layout.d + 1)[None]) for param in layout.params}
     if isinstance(mean, GroupedMean):
         means = mean.means
-        places = {stack.name: mean.stacking.parts(stack).cut(stack.read(numbers))[0] for stack in mean.stacking.stacks}
+        places = {stack.name: mean.plan.parts(stack).cut(stack.read(numbers))[0] for stack in mean.plan.stacks}
     else:
         means = {0: mean}
         places = numbers

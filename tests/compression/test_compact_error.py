@@ -35,7 +35,7 @@ def errors_of(strategy):
 def rounded(strategy, x, bits):
     [param] = strategy.layout.params
     result = torch.empty_like(x)
-    for stack in strategy.mean.stacking.stacks:
+    for stack in strategy.mean.plan.stacks:
         coder = RowColumnInTiles(bits=bits).for_shape(stack.shape)
         stack.write({param.name: result}, coder.decode(coder.encode(stack.read({param.name: x})), stack.numel))
     return result

@@ -38,18 +38,18 @@ def check(gpu, monkeypatch):
 
 def test_a_variant_is_checked_once_and_no_other_is_served(check):
     x = torch.empty(3, 512, device=CUDA)
-    assert not on_gpu.serve(TILES, x)
+    assert not on_gpu.supports(TILES, x)
     for device in (torch.device("cuda"), CUDA):
-        on_gpu.prepare(device, [TILES, TILES._replace(bands=9)], torch.bfloat16)
+        on_gpu.prepare(device, [TILES, TILES._replace(row_blocks=9)], torch.bfloat16)
     assert [call.args[2] for call in check.call_args_list] == [torch.float32, torch.bfloat16]
-    assert on_gpu.serve(TILES, x)
-    assert on_gpu.serve(TILES, x.bfloat16(), x)
+    assert on_gpu.supports(TILES, x)
+    assert on_gpu.supports(TILES, x.bfloat16(), x)
     for change in ({"bits": 2}, {"height": 16}, {"columns": 64}, {"status_bytes": 1}):
-        assert not on_gpu.serve_rows(TILES._replace(**change), x)
+        assert not on_gpu.supports_rows(TILES._replace(**change), x)
     for other in (x.half(), x.double(), x.cpu(), x[:, 1:]):
-        assert not on_gpu.serve(TILES, other)
+        assert not on_gpu.supports(TILES, other)
     for written in (x.bfloat16(), x.cpu(), x[1:], x.T.contiguous().T):
-        assert not on_gpu.serve(TILES, x, written)
+        assert not on_gpu.supports(TILES, x, written)
 
 
 @pytest.mark.parametrize("cause", ["need Triton", "DISTTRAIN_TRITON=0 switches", "no C compiler"])
@@ -65,7 +65,7 @@ def test_a_run_without_the_kernels_says_why_once(check, monkeypatch, caplog, cau
     (message,) = caplog.messages
     assert "in plain torch" in message
     assert cause in message
-    assert not on_gpu.serve_rows(TILES, torch.empty(1, device=CUDA))
+    assert not on_gpu.supports_rows(TILES, torch.empty(1, device=CUDA))
 
 
 def test_an_unknown_value_of_the_switch_is_refused(check, monkeypatch):

@@ -53,7 +53,7 @@ def test_a_large_model_travels_in_few_messages_of_whole_bands_with_little_paddin
     for param in (param for param in stacking.part_layout.params if param.shape[0] >= 32 * servers):
         rows, columns = param.shape
         geometry = Geometry.of(param.numel // servers, columns, 2)
-        assert rows == servers * geometry.bands * geometry.height
+        assert rows == servers * geometry.row_blocks * geometry.height
     payloads = 2 * (hosts - 1) / hosts
     assert 8 * group_wire_bytes(EControlConfig(), layout, 8, hosts) / layout.d < 2.15 * payloads
 
@@ -94,7 +94,7 @@ def test_without_compression_the_mean_is_exact(workers):
 def test_the_means_and_the_errors_add_up_to_the_gradients(workers):
     strategy = begun(CompressedConfig(compressor=RowColumn(), feedback=EF14(), group_size=2), SHAPES, workers)
     sent = sum(mean_of(strategy, drawn(strategy, step)) for step in range(3))
-    [error] = whole_states(joined_states(strategy), strategy.config, strategy.layout, strategy.mean.stacking)["error"]
+    [error] = whole_states(joined_states(strategy), strategy.config, strategy.layout, strategy.mean.plan)["error"]
     assert error.abs().mean() > 0.05
     torch.testing.assert_close(sent + error, sum(drawn(strategy, step).mean(0) for step in range(3)), rtol=0, atol=1e-5)
 
@@ -120,7 +120,7 @@ def test_an_unused_parameter_in_a_stack_gets_zeros_and_keeps_its_states(workers)
     def states():
         as_errors = config.model_copy(update={"feedback": EF14()})  # whose whole error includes the servers'
         rules = (config, as_errors)
-        return torch.cat([whole_states(joined_states(strategy), each, strategy.layout, strategy.mean.stacking)[kind]
+        return torch.cat([whole_states(joined_states(strategy), each, strategy.layout, strategy.mean.plan)[kind]
                           for each, kind in zip(rules, ("estimate", "error"), strict=True)])  # fmt: skip
 
     before, gradients, (_, norm, _, matrix, *_) = states(), drawn(strategy, 1), strategy.layout.params
@@ -153,6 +153,6 @@ def test_a_rule_with_estimates_is_adopted_with_the_shared_one():
     with small_stacks():
         new.rearrange(old.arrangement)
         new.adopt(joined_states(old))
-    states = whole_states(joined_states(new), new.config, new.layout, new.mean.stacking)
+    states = whole_states(joined_states(new), new.config, new.layout, new.mean.plan)
     torch.testing.assert_close(states["mean_estimate"][0], estimate)
     assert torch.equal(new.local["estimate.1"], new.local["mean_estimate.1"].expand(3, -1))

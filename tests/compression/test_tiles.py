@@ -65,7 +65,7 @@ def test_a_tile_is_a_block_of_its_matrix():
     [stack] = Tiling(layout, layout, 1, 1, bits=4).stacks
     matrix = torch.randn(256, 512)
     tiles = stack.read({"p0": matrix.view(1, -1)}).view(stack.shape)
-    assert torch.equal(tiles, torch.stack([block for band in matrix.split(128) for block in band.split(256, dim=1)]))
+    assert torch.equal(tiles, torch.stack([block for row_block in matrix.split(128) for block in row_block.split(256, dim=1)]))
 
 
 @pytest.mark.parametrize("shape", [(256, 512), (96, 64), (16, 1024), (64, 32, 3, 3), (512, 576), (256, 480)])
@@ -89,7 +89,7 @@ def test_c_walks_the_plan_as_it_codes_a_copy_and_decodes_as_torch_does(bits, wid
     stack = Tiling(layout, layout, 1, 3, bits).stacks[0]
     coder = RowColumnInTiles(bits=bits).for_shape(stack.shape)
     senders = torch.randn(3, layout.d, generator=torch.Generator().manual_seed(0))
-    assert kernels.serve_rows(coder.geometry(stack.numel // 3), senders)
+    assert kernels.supports_rows(coder.geometry(stack.numel // 3), senders)
     payloads = torch.cat([stack.encode(by_name(layout, row[None]), coder, 3) for row in senders])
     assert torch.equal(payloads, stack.encode(by_name(layout, senders), coder, 3))
     assert payloads.shape[-1] % 16 == 0
@@ -155,7 +155,7 @@ def test_a_gradient_of_another_size_never_reaches_a_kernel():
 
 def test_a_message_has_no_more_parameters_than_its_table_can_name():
     strategy = begun(QuantizedConfig(), [(8, 32)] * (MOST_TENSORS + 20), 1, entries=2**22)
-    assert [len(stack.segments) for stack in strategy.mean.stacking.stacks] == [MOST_TENSORS, 20]
+    assert [len(stack.segments) for stack in strategy.mean.plan.stacks] == [MOST_TENSORS, 20]
     gradients = drawn(strategy, 0)
     assert (mean_of(strategy, gradients) - gradients).norm() < 0.12 * gradients.norm()
 

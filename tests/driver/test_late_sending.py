@@ -33,7 +33,7 @@ class WholeLoop(Loop):
 
 def as_with_nccl(patch):
     patch.setattr(delayed, "LEAST_ENTRIES", 1)
-    patch.setattr(torch_world, "runs_at_once", lambda lane: "gradients" in lane.name or "steps" in lane.name)
+    patch.setattr(torch_world, "runs_inline", lambda lane: "gradients" in lane.name or "steps" in lane.name)
 
 
 def train(loop, passes):

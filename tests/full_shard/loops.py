@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 import disttrain
 from disttrain.core.dtensors import reshard, shard_of
 from disttrain.driver.full_shard.route import route_for_a_full_shard
-from disttrain.driver.full_shard.weights import served_weights
+from disttrain.driver.full_shard.weights import gathered_weights_of
 from disttrain.integrations.choice import chosen
 from disttrain.strategies.full_shard import messages, weights
 from disttrain.worlds.traffic import Traffic
@@ -191,7 +191,7 @@ class Loop:
 
     def copies(self):
         """This process's part of its host's copy."""
-        gathers = served_weights(self.model)._gathers.values()
+        gathers = gathered_weights_of(self.model)._gathers.values()
         return torch.cat([each.weights.copy.flatten() for each in gathers if each.weights and each.weights.copy is not None])
 
     def computes_with(self):

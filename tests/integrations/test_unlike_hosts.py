@@ -167,9 +167,8 @@ def loss_of_adapters(model, inputs):
 @pytest.mark.parametrize("steps", [16, 400])
 def test_with_tf32_on_one_site_nobody_drifts(line, caplog, monkeypatch, request, steps):
     """Adapters get the isotropic outer step only where workers do not refine their own."""
-    monkeypatch.setattr(
-        "disttrain.strategies.thin_link.defaults.MIN_ROUNDS_FOR_LONG_STEPS", 1
-    )  # so that a short run is isotropic too
+    # With this, a short run is isotropic too.
+    monkeypatch.setattr("disttrain.strategies.thin_link.defaults.MIN_ROUNDS_FOR_LONG_STEPS", 1)
     torch.set_float32_matmul_precision("high")
     request.addfinalizer(lambda: torch.set_float32_matmul_precision("highest"))
     with machine(FakeCuda()) as gpu:

@@ -29,7 +29,7 @@ def compare(repository, *arguments):
 
 
 def test_a_change_of_the_coder_shows_in_the_trainings_that_use_it(repository):
-    with (repository / "disttrain/compression/row_column/bands.py").open("a") as file:
+    with (repository / "disttrain/compression/row_column/row_blocks.py").open("a") as file:
         file.write("SPACING[3] *= 1.01\n")
     done = compare(repository, "-k", "test_processes[ef21] or test_processes[gossip]")
     differences = [f"differs: 2 processes, ef21, {kind}" for kind in ("payloads", "states", "weights")]

@@ -80,7 +80,7 @@ def test_a_training_codes_with_the_kernels_and_has_no_race(case):
     assert not check.races, tables.races_table(check)
     files = {place.partition(":")[0] for place in check.places}
     assert "compression/row_column/launches.py" in files
-    assert "compression/row_column/bands.py" not in files
+    assert "compression/row_column/row_blocks.py" not in files
 
 
 def test_a_kernel_that_does_not_wait_for_its_payloads_is_found():

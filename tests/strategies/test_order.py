@@ -36,7 +36,7 @@ def messages(world, steps, cases):
 
     TorchWorld._call, TorchWorld.lane = logged_call, logged_lane
     TorchWorld.start_mean_ = lambda self, x: (log(self, "all-reduce", x), start_mean_(self, x))[1]
-    torch_world.runs_at_once = lambda lane: lane.name.removeprefix("lane ").strip("'") in of_a_step  # as with nccl
+    torch_world.runs_inline = lambda lane: lane.name.removeprefix("lane ").strip("'") in of_a_step  # as with nccl
     logs = []
     for strategy, settings in cases:
         train(world, steps, strategies[strategy](**settings).build())

@@ -18,7 +18,7 @@ import disttrain
 from disttrain.config import load_config
 from disttrain.core.errors import UserError
 from disttrain.training.worker.handshake import meet, shared_settings
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.process import waiting
 from disttrain.worlds.process.key_value_stores import default_store
 from disttrain.worlds.process.network import Route

@@ -12,4 +12,4 @@ def simulate_streams(at_once):
     for name, fake in STREAMS.items():
         setattr(torch.cuda, name, fake)
     torch.cuda.set_device = lambda device: None
-    torch_world.runs_at_once = lambda lane: at_once  # as with nccl
+    torch_world.runs_inline = lambda lane: at_once  # as with nccl

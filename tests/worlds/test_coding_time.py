@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from disttrain.worlds import coding_time
-from disttrain.worlds.coding_time import CodingTime
+from disttrain.worlds import compression_time
+from disttrain.worlds.compression_time import CompressionTime
 from disttrain.worlds.world import CPU
 
 
@@ -15,18 +15,18 @@ def happen(monkeypatch):
     with ExitStack() as open_ones:
 
         def happen(activity, start, end=None):
-            monkeypatch.setattr(coding_time, "moment_on", lambda _: float(start))
+            monkeypatch.setattr(compression_time, "moment_on", lambda _: float(start))
             if end is None:
                 open_ones.enter_context(activity(CPU))
                 return
             with activity(CPU):
-                monkeypatch.setattr(coding_time, "moment_on", lambda _: float(end))
+                monkeypatch.setattr(compression_time, "moment_on", lambda _: float(end))
 
         yield happen
 
 
 def test_only_the_part_of_a_job_without_a_message_counts(happen):
-    coding = CodingTime()
+    coding = CompressionTime()
     happen(coding.job, 0, 10)
     happen(coding.message, 3, 7)
     assert coding.within(1.0, 4.0) == 2
@@ -35,7 +35,7 @@ def test_only_the_part_of_a_job_without_a_message_counts(happen):
 
 
 def test_jobs_of_two_lanes_count_once_and_any_lanes_message_hides_them(happen):
-    coding = CodingTime()
+    coding = CompressionTime()
     happen(coding.job, 0, 6)
     happen(coding.job, 2, 8)
     happen(coding.message, 5, 7)
@@ -43,7 +43,7 @@ def test_jobs_of_two_lanes_count_once_and_any_lanes_message_hides_them(happen):
 
 
 def test_a_job_that_still_runs_counts_until_the_wait_ends(happen):
-    coding = CodingTime()
+    coding = CompressionTime()
     happen(coding.job, 1)
     happen(coding.message, 4)
     assert coding.within(0.0, 10.0) == 3

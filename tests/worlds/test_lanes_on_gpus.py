@@ -81,7 +81,7 @@ def test_padding_changes_no_result(launched):
 
 
 def borrows(lane, x):
-    with lane.start_beside(lane.gather, x).borrowed() as result:
+    with lane.start_overlapping(lane.gather, x).borrowed() as result:
         result.sum()
 
 
@@ -102,7 +102,7 @@ def test_a_host_far_ahead_of_the_link_reserves_no_more_than_for_its_first_messag
 
 
 def takes_on_another_stream(lane):
-    flight = lane.start_beside(torch.neg, on_gpu(8))
+    flight = lane.start_overlapping(torch.neg, on_gpu(8))
     with torch.cuda.stream(torch.cuda.Stream()):
         flight.take()
 
@@ -116,7 +116,7 @@ def reads_a_result_and_drops_it(lane):
 RECORDED = {
     "an argument": lambda lane: lane.start(torch.neg, on_gpu(8)),
     "a result": reads_a_result_and_drops_it,
-    "a held argument of a dropped job": lambda lane: lane.start_beside(torch.neg, on_gpu(8)),
+    "a held argument of a dropped job": lambda lane: lane.start_overlapping(torch.neg, on_gpu(8)),
     "a held argument of a job that another stream takes": takes_on_another_stream,
 }
 

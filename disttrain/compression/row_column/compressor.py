@@ -24,7 +24,7 @@ from torch import Tensor
 
 from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Recurrence, compressors
 from disttrain.compression.row_column import geometry, in_torch, kernels, on_gpu
-from disttrain.compression.row_column.geometry import BAND_ROWS, ROW_OF_A_VECTOR, Geometry
+from disttrain.compression.row_column.geometry import ROW_BLOCK_HEIGHT, ROW_OF_A_VECTOR, Geometry
 from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
 from disttrain.worlds.parts import Parts
 
@@ -64,7 +64,7 @@ class RowColumn(Compressor):
 
         Normally distributed entries have δ = 0.64, 0.88, 0.96 and 0.99 with one to four bits.
         """
-        return Contraction(1 / (64 * BAND_ROWS * 4**self.bits))
+        return Contraction(1 / (64 * ROW_BLOCK_HEIGHT * 4**self.bits))
 
     @property
     def nominal_delta(self) -> float:
@@ -117,8 +117,8 @@ class RowColumn(Compressor):
 def _backend_for(layout: Geometry, x: Tensor, *written: Tensor) -> ModuleType:
     """Returns the fastest module that can read ``x``, and use the ``written`` tensors in place."""
     if x.is_cuda:
-        return on_gpu if on_gpu.serve(layout, x, *written) else in_torch
-    return kernels if kernels.serve(x, *written) else in_torch
+        return on_gpu if on_gpu.supports(layout, x, *written) else in_torch
+    return kernels if kernels.supports(x, *written) else in_torch
 
 
 class _OfMatrices(RowColumn):

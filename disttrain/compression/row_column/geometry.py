@@ -1,10 +1,10 @@
 """The layout of a ``row_column`` payload.
 
-A vector is read as rows of equal length, and the rows as *bands* of equal height. Zeros fill the last band. Each band has column
-scales of its own, so it is coded within the cache, and stacked experts hardly share scales.
+A vector is read as rows of equal length, and the rows as *row blocks* of equal height. Zeros fill the last row block. Each row
+block has column scales of its own, so it is encoded within the cache, and stacked experts hardly share scales.
 
-After the status byte, each band has a bfloat16 for each row, a byte for each column, and then the packed integers of each row.
-With three bits, a row has the two lower bits of all its integers, and then their highest.
+After the status byte, each row block has a bfloat16 for each row, a byte for each column, and then the packed integers of each
+row. With three bits, a row has the two lower bits of all its integers, and then their highest.
 """
 
 from functools import cache
@@ -13,26 +13,26 @@ from typing import NamedTuple
 from disttrain.compression.base import STATUS_BYTES, ceil_div
 from disttrain.worlds.parts import as_matrix
 
-BAND_ROWS = 128
-"""The least height of a band, unless the matrix has fewer rows. Every band is less than twice as high."""
+ROW_BLOCK_HEIGHT = 128
+"""The least height of a row block, unless the matrix has fewer rows. None is twice as high."""
 FEWEST_ROWS = 4
 """With fewer rows, the columns' scales would cost over 2 bits for each entry."""
 SHORTEST_ROW = 32
 """With shorter rows, the rows' scales would cost over 0.5 bits for each entry."""
 LONG_VECTOR = 2**16
-"""A vector of this many entries is no bias or norm, and is coded like a matrix."""
+"""A vector of this many entries is no bias or norm, and is encoded like a matrix."""
 ROW_OF_A_VECTOR = 256
 """The length of the rows in which such a vector is read."""
 TILE_HEIGHTS = (8, 16, 32, 64, 128)
 TILE_WIDTHS = (32, 64, 128, 256)
-"""The sides that a tile of `tiles/` can have. A tile is coded as one band."""
+"""The sides that a tile of `tiles/` can have. A tile is encoded as one row block."""
 TILES_STATUS_BYTES = 16
-"""With this status byte, a payload of tiles is a multiple of the 16 bytes that nccl copies at a time."""
+"""With so many status bytes, a payload of tiles is a multiple of the 16 bytes that nccl copies at a time."""
 
 
 @cache
 def columns_for(shape: tuple[int, ...]) -> int:
-    """Returns the length of the rows in which a parameter is coded; 0 if it is too small or too thin to have scales.
+    """Returns the length of the rows in which a parameter is encoded; 0 if it is too small or too thin to have scales.
 
     Very short rows, as in one of LoRA's two matrices, are joined with their neighbours.
     """
@@ -49,21 +49,21 @@ def columns_for(shape: tuple[int, ...]) -> int:
 
 
 class Geometry(NamedTuple):
-    """A vector as ``[bands, height, columns]``, with so many ``bits`` for each entry."""
+    """A vector as ``[row_blocks, height, columns]``, with so many ``bits`` for each entry."""
 
     bits: int
-    bands: int
+    row_blocks: int
     height: int
     columns: int
     status_bytes: int = STATUS_BYTES
-    """Only the status byte's first byte is read. Further ones keep the bands at aligned addresses."""
+    """Only the first is read. Further ones keep the row blocks at aligned addresses."""
 
     @classmethod
     def of(cls, d: int, columns: int, bits: int) -> "Geometry":
-        """Divides ``d`` entries, in rows of ``columns``, into as many equal bands as :data:`BAND_ROWS` allows."""
+        """Divides ``d`` entries, in rows of ``columns``, into as many equal row blocks as :data:`ROW_BLOCK_HEIGHT` allows."""
         columns = max(1, min(columns, d))
         rows = max(1, ceil_div(d, columns))
-        height = ceil_div(rows, max(1, rows // BAND_ROWS))
+        height = ceil_div(rows, max(1, rows // ROW_BLOCK_HEIGHT))
         return cls(bits, ceil_div(rows, height), height, columns)
 
     @classmethod
@@ -72,18 +72,18 @@ class Geometry(NamedTuple):
 
     @property
     def has_tiles(self) -> bool:
-        """Whether the bands are tiles. A vector then fills all of them."""
+        """Whether the row blocks are tiles. A vector then fills all of them."""
         return self.status_bytes == TILES_STATUS_BYTES
 
     @property
-    def band_entries(self) -> int:
+    def row_block_entries(self) -> int:
         return self.height * self.columns
 
     @property
-    def band_bytes(self) -> int:
+    def row_block_bytes(self) -> int:
         scale_bytes = 2 * self.height + self.columns
         return scale_bytes + self.height * self.bits * ceil_div(self.columns, 8)
 
     @property
     def payload_bytes(self) -> int:
-        return self.status_bytes + self.bands * self.band_bytes
+        return self.status_bytes + self.row_blocks * self.row_block_bytes

@@ -1,7 +1,8 @@
-/* The functions of bands.py as fused loops. kernels.py compiles and describes them.
+/* The functions of row_blocks.py as fused loops. kernels.py compiles and describes them.
  *
- * A band of the gradient and of each state is read from memory once, and all further passes stay in the cache. Scratch rows are
- * padded with zeros to a multiple of PADDING. Sums keep their own lanes, so their order depends on no address and no processor.
+ * A row block of the gradient and of each state is read from memory once, and all further passes stay in the cache.
+ * Scratch rows are padded with zeros to a multiple of PADDING.
+ * Sums keep their own lanes, so their order depends on no address and no processor.
  * A short row is one chain of dependent instructions. So each stage takes a batch of such rows, whose chains the processor overlaps.
  * Every loop asks for its vector instructions, because -O3 would compile twice as long.
  */
@@ -14,7 +15,7 @@
 #pragma GCC target("prefer-vector-width=512") /* gcc would take half of it */
 #endif
 
-#define LEAST_NORM 1e-18f /* these three as in bands.py */
+#define LEAST_NORM 1e-18f /* these three as in row_blocks.py */
 #define COLUMN_SHIFT 20
 #define COLUMN_BIAS ((127 - 26) * 8)
 #define LEAST_ERROR 1e-30f /* an error that fades would become denormal, and very slow */
@@ -28,13 +29,13 @@
 typedef float Floats __attribute__((vector_size(32), aligned(4), may_alias));
 typedef int32_t Masks __attribute__((vector_size(32)));
 typedef union { uint32_t bits; float value; } Word;
-typedef struct { int64_t bits, bands, height, columns, status_bytes; } Geometry;
+typedef struct { int64_t bits, row_blocks, height, columns, status_bytes; } Geometry;
 typedef float *const *Tensors; /* unless this is null, a vector is a table of rows in these tensors: see scattered.py */
 
 static inline int64_t row_bytes(const Geometry *of) { return of->bits * ((of->columns + 7) / 8); }
-static inline int64_t band_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
+static inline int64_t row_block_bytes(const Geometry *of) { return 2 * of->height + of->columns + of->height * row_bytes(of); }
 static inline int64_t padded(const Geometry *of) { return (of->columns + PADDING - 1) / PADDING * PADDING; }
-static inline Geometry with_columns(const Geometry *of, int64_t n) { return (Geometry){of->bits, of->bands, of->height, n, of->status_bytes}; }
+static inline Geometry with_columns(const Geometry *of, int64_t n) { return (Geometry){of->bits, of->row_blocks, of->height, n, of->status_bytes}; }
 static inline int64_t batch_rows(const Geometry *of) { return of->columns == SHORTEST_ROW || of->columns == 2 * SHORTEST_ROW ? MOST_IN_A_BATCH : 1; }
 static inline int64_t batch_at(int64_t row, const Geometry *of) { return of->height - row < batch_rows(of) ? of->height - row : batch_rows(of); }
 static inline float centre_of(int bits, int has_zeros) { return ((1 << bits) - 1 - has_zeros) * 0.5f; }
@@ -58,7 +59,7 @@ static inline float *row_in(Tensors tensors, int32_t entry, int64_t width) {
 static inline float *row_of(const void *vector, Tensors tensors, int64_t row, const Geometry *of) {
     if (!tensors) return (float *)vector + row * of->columns;
     const int32_t *table = vector;
-    const float *later = row + ROWS_AHEAD < of->bands * of->height ? row_in(tensors, table[row + ROWS_AHEAD], of->columns) : NULL;
+    const float *later = row + ROWS_AHEAD < of->row_blocks * of->height ? row_in(tensors, table[row + ROWS_AHEAD], of->columns) : NULL;
     for (int64_t j = 0; later && j <= of->columns; j += 16) __builtin_prefetch(later + j, 0, 2);
     return row_in(tensors, table[row], of->columns);
 }
@@ -133,15 +134,15 @@ static void propose_row(float *x, const Vector *v, int64_t row, int64_t d, const
     if (length < n) memset(x + length, 0, (n - length) * sizeof(float));
 }
 
-/* Writes what the rule wants to send to the scratch band, and its rows' norms. Returns whether they are finite. */
-static int propose(const Vector *v, int64_t band, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
+/* Writes what the rule wants to send to the scratch row block, and its rows' norms. Returns whether they are finite. */
+static int propose(const Vector *v, int64_t row_block, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
     const int64_t n = padded(of);
     float *squares = s->columns;
     memset(squares, 0, n * sizeof(float));
     for (int64_t first = 0; first < of->height; first += batch_rows(of)) {
         const int64_t end = first + batch_at(first, of);
         for (int64_t row = first; row < end; row++)
-            propose_row(s->x + row * n, v, band * of->height + row, d, of, rule->fed_back, s->tensors);
+            propose_row(s->x + row * n, v, row_block * of->height + row, d, of, rule->fed_back, s->tensors);
         for (int64_t row = first; row < end; row++) s->norms[row] = sqrtf(dot(s->x + row * n, s->x + row * n, n));
         for (int64_t row = first; row < end; row++) {
             if (!isfinite(s->norms[row])) return 0;
@@ -211,7 +212,7 @@ static Word fitted_scale(const Row *row, int64_t n) {
     return scale;
 }
 
-/* Rounds `count` rows of the scratch band, from the row `first` on. */
+/* Rounds `count` rows of the scratch row block, from the row `first` on. */
 static void round_batch(Row *rows, int64_t first, int64_t count, float all_columns, const Geometry *of, const Rule *rule, const Scratch *s) {
     const int64_t n = padded(of);
     const float *norms = s->norms + first;
@@ -246,7 +247,7 @@ static void remember(const Vector *v, int64_t start, int64_t length, const float
     }
 }
 
-/* Writes a rounded row to its band's `bytes`. */
+/* Writes a rounded row to its row block's `bytes`. */
 static void write_row(uint8_t *bytes, int64_t row, const Row *rounded, const Geometry *of, const Scratch *s) {
     const int64_t eighth = (of->columns + 7) / 8;
     uint8_t *packed = bytes + 2 * of->height + of->columns + row * row_bytes(of);
@@ -260,11 +261,11 @@ static void write_row(uint8_t *bytes, int64_t row, const Row *rounded, const Geo
 }
 
 static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const Rule *rule, const Scratch *s) {
-    for (int64_t band = 0; band < of->bands; band++) {
-        uint8_t *bytes = v->payload + of->status_bytes + band * band_bytes(of);
-        int64_t start = band * of->height * of->columns;
-        if (!propose(v, band, d, of, rule, s)) {
-            memset(v->payload, 0, of->status_bytes + of->bands * band_bytes(of));
+    for (int64_t row_block = 0; row_block < of->row_blocks; row_block++) {
+        uint8_t *bytes = v->payload + of->status_bytes + row_block * row_block_bytes(of);
+        int64_t start = row_block * of->height * of->columns;
+        if (!propose(v, row_block, d, of, rule, s)) {
+            memset(v->payload, 0, of->status_bytes + of->row_blocks * row_block_bytes(of));
             return;
         }
         scale_columns(bytes + 2 * of->height, of, s);
@@ -285,13 +286,13 @@ static void encode_vector(const Vector *v, int64_t d, const Geometry *of, const 
 /* Codes `count` vectors of d entries. A state that the rule does not have is null. Returns 0 if memory is short. */
 __attribute__((flatten)) int encode(const Vector *vectors, int64_t count, int64_t d, const Geometry *of, const Rule *rule, Tensors tensors) {
     const int64_t n = padded(of);
-    const int64_t before_the_band = (2 + 2 * batch_rows(of)) * n;
-    float *memory = malloc((before_the_band + of->height * n + of->height) * sizeof(float));
+    const int64_t before_the_row_block = (2 + 2 * batch_rows(of)) * n;
+    float *memory = malloc((before_the_row_block + of->height * n + of->height) * sizeof(float));
     if (!memory) return 0;
-    memset(memory, 0, before_the_band * sizeof(float));
+    memset(memory, 0, before_the_row_block * sizeof(float));
     const Scratch s = {
         .columns = memory, .inverses = memory + n, .levels = memory + 2 * n, .integers = (uint8_t *)(memory + (2 + batch_rows(of)) * n),
-        .x = memory + before_the_band, .norms = memory + before_the_band + of->height * n, .tensors = tensors,
+        .x = memory + before_the_row_block, .norms = memory + before_the_row_block + of->height * n, .tensors = tensors,
     };
     for (int64_t number = 0; number < count; number++)
         WITH_KNOWN_COLUMNS(of, known, encode_vector(vectors + number, d, &known, rule, &s))
@@ -303,10 +304,10 @@ __attribute__((flatten)) int encode(const Vector *vectors, int64_t count, int64_
 
 typedef struct { float *out; const uint8_t *payloads; } Sum;
 typedef struct { int64_t count, stride; const float *weights; } Senders;
-typedef struct { const uint8_t *bytes; const float *columns; float weight; int is_finite; } Band; /* of one sender */
+typedef struct { const uint8_t *bytes; const float *columns; float weight; int is_finite; } RowBlock; /* of one sender */
 
-/* Adds one sender's entries to `count` rows of a band, from the row `first` on. The `sums` of padding are null. */
-static void add_batch(float *const *sums, int64_t first, int64_t count, const Band *from, const Geometry *of, uint8_t *all_integers) {
+/* Adds one sender's entries to `count` rows of a row block, from the row `first` on. The `sums` of padding are null. */
+static void add_batch(float *const *sums, int64_t first, int64_t count, const RowBlock *from, const Geometry *of, uint8_t *all_integers) {
     const int64_t n = padded(of), eighth = (of->columns + 7) / 8;
     const float *columns = from->columns, weight = from->weight;
     float scales[MOST_IN_A_BATCH], centres[MOST_IN_A_BATCH];
@@ -327,9 +328,9 @@ static void add_batch(float *const *sums, int64_t first, int64_t count, const Ba
     }
 }
 
-static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of, const Senders *senders, int64_t clears,
+static void add_row_block(const Sum *sum, int64_t row_block, int64_t d, const Geometry *of, const Senders *senders, int64_t clears,
                      Tensors tensors, float *scratch) {
-    const int64_t n = padded(of), offset = of->status_bytes + band * band_bytes(of);
+    const int64_t n = padded(of), offset = of->status_bytes + row_block * row_block_bytes(of);
     float *short_row = scratch; /* stands in for a last row that the vector does not fill */
     float *all_columns = scratch + n;
     uint8_t *integers = (uint8_t *)(all_columns + senders->count * n);
@@ -338,7 +339,7 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
     for (int64_t first = 0; first < of->height; first += batch_rows(of)) {
         const int64_t count = batch_at(first, of);
         float *sums[MOST_IN_A_BATCH], *last_row = NULL;
-        for (int64_t i = 0, row = band * of->height + first; i < count; i++, row++) {
+        for (int64_t i = 0, row = row_block * of->height + first; i < count; i++, row++) {
             const int64_t length = length_at(row * of->columns, d, of);
             sums[i] = length ? row_of(sum->out, tensors, row, of) : NULL;
             if (sums[i] && length < of->columns) {
@@ -353,7 +354,7 @@ static void add_band(const Sum *sum, int64_t band, int64_t d, const Geometry *of
         }
         for (int64_t sender = 0; sender < senders->count; sender++) {
             const uint8_t *payload = sum->payloads + sender * senders->stride;
-            const Band from = {payload + offset, all_columns + sender * n, senders->weights[sender], payload[0]};
+            const RowBlock from = {payload + offset, all_columns + sender * n, senders->weights[sender], payload[0]};
             add_batch(sums, first, count, &from, of, integers);
         }
         if (last_row) memcpy(last_row, short_row, d % of->columns * sizeof(float));
@@ -368,8 +369,8 @@ __attribute__((flatten)) int add_decoded(const Sum *sums, int64_t count, int64_t
     float *scratch = calloc(padded(of), (1 + num_senders) * sizeof(float) + batch_rows(of));
     if (!scratch) return 0;
     for (int64_t number = 0; number < count; number++)
-        for (int64_t band = 0; band < of->bands; band++)
-            WITH_KNOWN_COLUMNS(of, known, add_band(sums + number, band, d, &known, &senders, clears, tensors, scratch))
+        for (int64_t row_block = 0; row_block < of->row_blocks; row_block++)
+            WITH_KNOWN_COLUMNS(of, known, add_row_block(sums + number, row_block, d, &known, &senders, clears, tensors, scratch))
     free(scratch);
     return 1;
 }
@@ -377,7 +378,7 @@ __attribute__((flatten)) int add_decoded(const Sum *sums, int64_t count, int64_t
 /* --- copying ------------------------------------------------------------------------------------------------------------------ */
 
 int copy_rows(const int32_t *table, Tensors tensors, float *tiles, int64_t count, int64_t width, int64_t to_tiles) {
-    const Geometry of = {.bands = count, .height = 1, .columns = width};
+    const Geometry of = {.row_blocks = count, .height = 1, .columns = width};
     for (int64_t number = 0; number < count; number++, tiles += width) {
         float *row = row_of(table, tensors, number, &of);
         if (row) memcpy(to_tiles ? tiles : row, to_tiles ? row : tiles, width * sizeof(float));

@@ -1,6 +1,6 @@
-"""Fused loops in C that code, feed back and decode on a CPU. They are optional: `in_torch.py` can do the same.
+"""Fused loops in C that encode, feed back and decode on a CPU. They are optional: `in_torch.py` can do the same.
 
-Both decode to the same bits. Their sums have other orders, so an entry on the border between two levels may be coded as either.
+Both decode to the same bits. Their sums have other orders, so an entry on the border between two levels may be encoded as either.
 The kernels keep no state, so any thread may call them.
 """
 
@@ -16,8 +16,8 @@ from torch import Tensor
 
 from disttrain.compression.base import Recurrence
 from disttrain.compression.native import compiled_library
-from disttrain.compression.row_column.bands import SPACING
 from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.scattered import ScatteredRows
 from disttrain.compression.vector_passes import is_on_cpu
 
@@ -39,7 +39,7 @@ def library() -> ctypes.CDLL | None:
     return loaded
 
 
-def serve(x: Tensor, *written: Tensor) -> bool:
+def supports(x: Tensor, *written: Tensor) -> bool:
     """Whether the kernels can take vectors ``x [..., d]``, and use the ``written`` tensors in place. They check no bounds."""
     are_plain = all(tensor.shape == x.shape and tensor.dtype == torch.float32 and tensor.stride(-1) == 1 for tensor in written)
     return x.shape[-1] >= LEAST_ENTRIES and are_plain and all(map(is_on_cpu, (x, *written))) and library() is not None
@@ -63,19 +63,19 @@ def add_decoded_(out: Tensor, payloads: Tensor, weights: Sequence[float], geomet
     _add_decoded_(out, out.shape[-1], payloads, weights, geometry, clears, None)
 
 
-def serve_rows(geometry: Geometry, like: Tensor) -> bool:
+def supports_rows(geometry: Geometry, like: Tensor) -> bool:
     """Whether the kernels can take tiles whose rows are scattered over tensors ``like`` this one."""
-    entries = geometry.bands * geometry.band_entries
+    entries = geometry.row_blocks * geometry.row_block_entries
     return entries >= LEAST_ENTRIES and like.dtype == torch.float32 and is_on_cpu(like) and library() is not None
 
 
 def encode_rows(rows: ScatteredRows, geometry: Geometry) -> Tensor:
     """Returns payloads ``[count, bytes]``, for as many vectors of this ``geometry`` as the rows fill."""
-    tables = rows.table.view(-1, geometry.bands * geometry.height)
+    tables = rows.table.view(-1, geometry.row_blocks * geometry.height)
     payloads = torch.empty(len(tables), geometry.payload_bytes, dtype=torch.uint8, device="cpu")
     vectors = _addresses(tables, None, None, None, None, payloads)
     rule_fields = _array(c_float, [SPACING[geometry.bits], *Recurrence()])
-    entries = geometry.bands * geometry.band_entries
+    entries = geometry.row_blocks * geometry.row_block_entries
     _call("encode", vectors, len(tables), entries, _array(c_int64, geometry), rule_fields, _starts(rows))
     return payloads
 
@@ -84,9 +84,9 @@ def decode_rows_(rows: ScatteredRows, payloads: Tensor, geometry: Geometry) -> N
     """Overwrites the rows with the senders' mean of ``payloads [count, senders, bytes]``."""
     count, senders, num_bytes = payloads.shape
     assert num_bytes == geometry.payload_bytes
-    tables = rows.table.view(count, geometry.bands * geometry.height)
+    tables = rows.table.view(count, geometry.row_blocks * geometry.height)
     _add_decoded_(
-        tables, geometry.bands * geometry.band_entries, payloads, [1 / senders] * senders, geometry, True, _starts(rows)
+        tables, geometry.row_blocks * geometry.row_block_entries, payloads, [1 / senders] * senders, geometry, True, _starts(rows)
     )
 
 

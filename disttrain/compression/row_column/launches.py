@@ -1,6 +1,6 @@
 """Launches the kernels of `triton_kernels.py` on the current stream. Callers ask `on_gpu.py` first whether they may.
 
-The host never waits for the GPU here. The kernels check no bounds, so ``serve`` and these functions check the sizes.
+The host never waits for the GPU here. The kernels check no bounds, so ``supports`` and these functions check the sizes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import Recurrence
-from disttrain.compression.row_column.bands import SPACING
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, Geometry
+from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.scattered import ScatteredRows
 
 DTYPES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
@@ -124,7 +124,7 @@ def _encode(count: int, geometry: Geometry, rule: Recurrence, like: Tensor, tens
     arguments["fed_back"] = float(rule.fed_back)
     arguments["kept_beyond"] = float(rule.kept - rule.fed_back)
     arguments["inverse_spacing"] = 1 / SPACING[geometry.bits]
-    run(Launch("encode", count * geometry.bands, like.device, arguments))
+    run(Launch("encode", count * geometry.row_blocks, like.device, arguments))
 
 
 def _decode(count: int, geometry: Geometry, weight: float, clears: bool, like: Tensor, tensors: dict[str, Any]) -> None:
@@ -134,12 +134,12 @@ def _decode(count: int, geometry: Geometry, weight: float, clears: bool, like: T
     arguments = {**tensors, **_shape_arguments(geometry, like), "weight": float(weight), "clears": int(clears)}
     arguments["sender_stride"] = payloads.stride(-2)
     arguments["num_senders"] = payloads.shape[-2]
-    run(Launch("decode", count * geometry.bands * geometry.height // BLOCK_ROWS, like.device, arguments))
+    run(Launch("decode", count * geometry.row_blocks * geometry.height // BLOCK_ROWS, like.device, arguments))
 
 
 def _shape_arguments(geometry: Geometry, like: Tensor) -> dict[str, Any]:
     constants = {"WIDTH": geometry.columns, "BITS": geometry.bits, "DTYPE": DTYPES[like.dtype]}
-    return {"num_tiles": geometry.bands, "height": geometry.height, **constants}
+    return {"num_tiles": geometry.row_blocks, "height": geometry.height, **constants}
 
 
 def _new_payloads(leading: Sequence[int], geometry: Geometry, device: torch.device) -> Tensor:
@@ -150,7 +150,7 @@ def _new_payloads(leading: Sequence[int], geometry: Geometry, device: torch.devi
 
 
 def _num_vectors(rows: ScatteredRows, geometry: Geometry) -> int:
-    count, rest = divmod(rows.table.numel(), geometry.bands * geometry.height)
+    count, rest = divmod(rows.table.numel(), geometry.row_blocks * geometry.height)
     assert rest == 0
     assert rows.width == geometry.columns
     assert rows.table.is_contiguous()

@@ -1,7 +1,7 @@
-"""Codes tiles on a GPU with Triton's kernels. They are optional, and decode to the same bits as `in_torch.py` and `kernels.py`.
+"""Encodes tiles on a GPU with Triton's kernels. They are optional, and decode to the same bits as `in_torch.py` and `kernels.py`.
 
-A run calls :func:`prepare` at its start. From then on, :func:`serve` and :func:`serve_rows` are true for tiles that have passed
-`start_check.py` on that GPU, and the five functions of `launches.py` may be called for them. This file needs no Triton.
+A run calls :func:`prepare` at its start. From then on, :func:`supports` and :func:`supports_rows` are true for tiles that have
+passed `start_check.py` on that GPU, and the five functions of `launches.py` may be called for them. This file needs no Triton.
 """
 
 import os
@@ -16,9 +16,9 @@ from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.launches import DTYPES, add_decoded_, copy_rows, decode_rows_, encode, encode_rows
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 
-__all__ = ["add_decoded_", "copy_rows", "decode_rows_", "encode", "encode_rows", "prepare", "serve", "serve_rows"]
+__all__ = ["add_decoded_", "copy_rows", "decode_rows_", "encode", "encode_rows", "prepare", "supports", "supports_rows"]
 
 SWITCH = "DISTTRAIN_TRITON"
 
@@ -71,15 +71,15 @@ def summary_of(error: Exception) -> str:
     return ": ".join([type(error).__name__, *lines[-1:]])
 
 
-def serve(geometry: Geometry, x: Tensor, *written: Tensor) -> bool:
+def supports(geometry: Geometry, x: Tensor, *written: Tensor) -> bool:
     """Whether the kernels can take vectors ``x [..., d]``, and use the ``written`` tensors in place."""
-    if not serve_rows(geometry, x) or x.shape[-1] != geometry.bands * geometry.band_entries:
+    if not supports_rows(geometry, x) or x.shape[-1] != geometry.row_blocks * geometry.row_block_entries:
         return False
     plain = (x.shape, x.device, torch.float32, 1)
     return all((each.shape, each.device, each.dtype, each.stride(-1)) == plain for each in written)
 
 
-def serve_rows(geometry: Geometry, like: Tensor) -> bool:
+def supports_rows(geometry: Geometry, like: Tensor) -> bool:
     """Whether the kernels can take scattered rows of tensors ``like`` this one."""
     device = like.device
     return geometry.has_tiles and _variant(device, like.dtype, geometry) in _passed and device not in _in_plain_torch

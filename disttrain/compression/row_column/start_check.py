@@ -31,11 +31,11 @@ class KernelMismatch(Exception):
 
 def check_kernels(device: torch.device, geometry: Geometry, dtype: torch.dtype, state_kinds: Collection[str]) -> None:
     """Raises unless all kernels are right for tiles of this shape and these bits. It draws from no global generator."""
-    geometry = geometry._replace(bands=NUM_TILES)
+    geometry = geometry._replace(row_blocks=NUM_TILES)
     with torch.no_grad(), torch.autocast(device.type, enabled=False):
         g = _unaligned(_gradients(geometry).to(device, dtype))
         payloads = _check_encoding(g, geometry, ())
-        for kinds in sorted({("error",), tuple(state_kinds)} - {()}):  # whoever codes a mean again may keep an error
+        for kinds in sorted({("error",), tuple(state_kinds)} - {()}):  # whoever encodes a mean again may keep an error
             _check_encoding(g, geometry, kinds)
         received = _unaligned(payloads[torch.tensor(SENDERS, device=device)])
         _check_rows(g, payloads, received, geometry)
@@ -131,7 +131,7 @@ def _check_not_finite(g: Tensor, geometry: Geometry) -> None:
 def _mean(payloads: Tensor, geometry: Geometry) -> Tensor:
     """Returns the senders' mean of ``payloads [count, senders, bytes]``, by plain torch."""
     count, senders, _ = payloads.shape
-    mean = payloads.new_zeros(count, geometry.bands * geometry.band_entries, dtype=torch.float32)
+    mean = payloads.new_zeros(count, geometry.row_blocks * geometry.row_block_entries, dtype=torch.float32)
     in_torch.add_decoded_(mean, payloads, [1 / senders] * senders, geometry)
     return mean
 

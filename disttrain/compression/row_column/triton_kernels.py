@@ -1,7 +1,7 @@
-"""The functions of `bands.py` for tiles, as three Triton kernels. `launches.py` imports this file when it first needs one.
+"""The functions of `row_blocks.py` for tiles, as three Triton kernels. `launches.py` imports this file when it first needs one.
 
-A kernel works on a block of rows at a time, as ``[8, rows, width / 8]``: the first axis counts the eighths of a row. Entries that
-share a byte then belong to one thread, and a row to one warp.
+A tile is one row block. A kernel works on ``BLOCK_ROWS`` of its rows at a time, as ``[8, rows, width / 8]``: the first axis
+counts the eighths of a row. Entries that share a byte then belong to one thread, and a row to one warp.
 
 Tensors arrive as addresses, and 0 stands for one that is absent. Vectors have a ``stride`` in bytes. With a ``table`` of
 `scattered.py`, the address is that of a list of the tensors' addresses. No address needs more alignment than its dtype's.
@@ -12,16 +12,16 @@ import inspect
 import triton
 import triton.language as tl
 
-from disttrain.compression.row_column import bands, geometry, scattered
+from disttrain.compression.row_column import geometry, row_blocks, scattered
 
 BLOCK_ROWS = tl.constexpr(min(geometry.TILE_HEIGHTS))
 STATUS_BYTES = tl.constexpr(geometry.TILES_STATUS_BYTES)
 ROW_BITS = tl.constexpr(scattered.ROW_BITS)
 ROW_MASK = tl.constexpr(2**scattered.ROW_BITS - 1)
 NO_ROW = tl.constexpr(scattered.NO_ROW)
-LEAST_NORM = tl.constexpr(bands.LEAST_NORM)
-COLUMN_SHIFT = tl.constexpr(bands.COLUMN_SHIFT)
-COLUMN_BIAS = tl.constexpr(bands.COLUMN_BIAS)
+LEAST_NORM = tl.constexpr(row_blocks.LEAST_NORM)
+COLUMN_SHIFT = tl.constexpr(row_blocks.COLUMN_SHIFT)
+COLUMN_BIAS = tl.constexpr(row_blocks.COLUMN_BIAS)
 BFLOAT16_NAN = tl.constexpr(0x7FC0)
 
 
@@ -60,7 +60,7 @@ def encode(
     vector = (tl.program_id(0) // num_tiles).to(tl.int64)
     tile = (tl.program_id(0) % num_tiles).to(tl.int64)
     status = _pointer(payloads + vector * payloads_stride, tl.uint8)
-    band = status + _band_offset(tile, height, WIDTH, BITS)
+    row_block = status + _row_block_offset(tile, height, WIDTH, BITS)
     columns = _columns(8, WIDTH)
     block = tl.arange(0, BLOCK_ROWS)[None, :, None]
     error = error + vector * error_stride
@@ -79,7 +79,7 @@ def encode(
     if tl.max(not_finite) != 0:
         tl.store(status + tl.arange(0, STATUS_BYTES), 0)
     column_bytes = _column_bytes(tl.sqrt(tl.sum(squares, 1, keep_dims=True)))
-    tl.store(band + 2 * height + columns, column_bytes.to(tl.uint8))
+    tl.store(row_block + 2 * height + columns, column_bytes.to(tl.uint8))
     column_scales = _column_scales(column_bytes)
     inverse_steps = inverse_spacing / tl.maximum(column_scales, LEAST_NORM)
 
@@ -90,7 +90,7 @@ def encode(
         starts = _row_starts(g, g_stride, table, vector, num_tiles * height, rows, WIDTH, DTYPE)
         x, old_error, old_estimate = _proposal(_load(starts, columns, DTYPE), error, estimate, entries, fed_back)
         integers, row_scales = _rounded(x, column_scales, inverse_steps, BITS)
-        _write_rows(band, height, first + block, integers, row_scales, WIDTH, BITS)
+        _write_rows(row_block, height, first + block, integers, row_scales, WIDTH, BITS)
         if (error != 0) | (estimate != 0):
             sent = _entries(integers, row_scales, column_scales, BITS)
             tl.debug_barrier()  # the new states may overwrite what another thread has yet to read
@@ -129,12 +129,12 @@ def decode(
     if clears == 0:
         sums = _load(starts, columns, DTYPE)
     status = _pointer(payloads + vector * payloads_stride, tl.uint8)
-    offset = _band_offset((first // height).to(tl.int64), height, WIDTH, BITS)
+    offset = _row_block_offset((first // height).to(tl.int64), height, WIDTH, BITS)
     for _ in range(num_senders):
-        band = status + offset
-        integers, row_scales = _read_rows(band, height, first % height + block, WIDTH, BITS)
+        row_block = status + offset
+        integers, row_scales = _read_rows(row_block, height, first % height + block, WIDTH, BITS)
         row_scales = tl.where(tl.load(status) != 0, row_scales, BFLOAT16_NAN)
-        column_scales = _column_scales(tl.load(band + 2 * height + columns).to(tl.int32))
+        column_scales = _column_scales(tl.load(row_block + 2 * height + columns).to(tl.int32))
         sums += _entries(integers, row_scales, column_scales, BITS) * weight
         status += sender_stride
     _store(starts, columns, sums, DTYPE)
@@ -229,15 +229,15 @@ def _column_scales(column_bytes):
 
 
 @triton.jit
-def _band_offset(tile, height, WIDTH: tl.constexpr, BITS: tl.constexpr):
+def _row_block_offset(tile, height, WIDTH: tl.constexpr, BITS: tl.constexpr):
     return tile * (height * (2 + BITS * WIDTH // 8) + WIDTH) + STATUS_BYTES
 
 
 @triton.jit
-def _write_rows(band, height, rows, integers, row_scales, WIDTH: tl.constexpr, BITS: tl.constexpr):
-    tl.store(band + rows, row_scales.to(tl.uint8))
-    tl.store(band + height + rows, (row_scales >> 8).to(tl.uint8))
-    packed = band + 2 * height + WIDTH + rows * (BITS * WIDTH // 8)
+def _write_rows(row_block, height, rows, integers, row_scales, WIDTH: tl.constexpr, BITS: tl.constexpr):
+    tl.store(row_block + rows, row_scales.to(tl.uint8))
+    tl.store(row_block + height + rows, (row_scales >> 8).to(tl.uint8))
+    packed = row_block + 2 * height + WIDTH + rows * (BITS * WIDTH // 8)
     if BITS == 3:
         _pack(packed, integers & 3, WIDTH, 2)
         _pack(packed + WIDTH // 4, integers >> 2, WIDTH, 1)
@@ -246,9 +246,9 @@ def _write_rows(band, height, rows, integers, row_scales, WIDTH: tl.constexpr, B
 
 
 @triton.jit
-def _read_rows(band, height, rows, WIDTH: tl.constexpr, BITS: tl.constexpr):
-    row_scales = tl.load(band + rows).to(tl.int32) | (tl.load(band + height + rows).to(tl.int32) << 8)
-    packed = band + 2 * height + WIDTH + rows * (BITS * WIDTH // 8)
+def _read_rows(row_block, height, rows, WIDTH: tl.constexpr, BITS: tl.constexpr):
+    row_scales = tl.load(row_block + rows).to(tl.int32) | (tl.load(row_block + height + rows).to(tl.int32) << 8)
+    packed = row_block + 2 * height + WIDTH + rows * (BITS * WIDTH // 8)
     if BITS == 3:
         integers = _unpacked(packed, WIDTH, 2) | (_unpacked(packed + WIDTH // 4, WIDTH, 1) << 2)
     else:

@@ -30,27 +30,29 @@ class MeanInPlace(MessagePipeline):
         self._has_two_phases = has_two_phases
         self._num_slices = lane.size if has_two_phases else 1
         self._finite = finite
-        self._coders = {stack.name: compressor.for_shape(stack.shape) for stack in plan.stacks}
+        self._compressors = {stack.name: compressor.for_shape(stack.shape) for stack in plan.stacks}
 
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
-        payloads = [stack.encode(gradients, self._coders[stack.name], self._num_slices) for stack in message]
-        return {0: self._lane.start_beside(self._across, message, payloads)}
+        payloads = [stack.encode(gradients, self._compressors[stack.name], self._num_slices) for stack in message]
+        return {0: self._lane.start_overlapping(self._across, message, payloads)}
 
     def _across(self, message: Sequence[Stack], payloads: Sequence[Tensor]) -> Sequence[Tensor]:
         """Exchanges each stack's ``payloads [L, slices, bytes]``. Returns those of its mean, ``[slices, senders, bytes]``."""
         sizes = [payload.shape[-1] for payload in payloads]
         if not self._has_two_phases:
             return self._lane.gather(joined(payloads)[:, 0]).split(sizes, dim=-1)
-        received = self._lane.transpose(joined(payloads)).split(sizes, dim=-1)
-        means = [self._as_server(stack, own) for stack, own in zip(message, received, strict=True)]
+        received = self._lane.transpose(joined(payloads)).split(sizes, dim=-1)  # an all-to-all
+        means = [self._average_own_slice(stack, own) for stack, own in zip(message, received, strict=True)]
         return self._lane.gather(joined(means)).transpose(0, 1).split(sizes, dim=-1)
 
-    def _as_server(self, stack: Stack, received: Tensor) -> Tensor:
-        """Only this server adds these payloads, so the order of the sum cannot make the workers differ."""
-        coder = self._coders[stack.name]
-        return coder.encode(coder.decode_mean(received, stack.numel // self._num_slices, torch.float32, in_any_order=True))
+    def _average_own_slice(self, stack: Stack, received: Tensor) -> Tensor:
+        """Compresses the mean of this worker's slice. Only it adds these payloads, so it may add them in any order."""
+        compressor = self._compressors[stack.name]
+        return compressor.encode(
+            compressor.decode_mean(received, stack.numel // self._num_slices, torch.float32, in_any_order=True)
+        )
 
     def _write(self, message: Sequence[Stack], gradients: Gradients, results: Mapping[int, Sequence[Tensor]]) -> None:
         for stack, payloads in zip(message, results[0], strict=True):
-            stack.write_mean(gradients, self._coders[stack.name], payloads)
+            stack.write_mean(gradients, self._compressors[stack.name], payloads)
             self._finite[stack.name] = payloads[..., 0].view(torch.bool).all()  # the status bytes

@@ -25,7 +25,7 @@ FIRST_DIVISOR = 4
 """The first message is so many times smaller than the others, so that the link begins early in backward."""
 LEAST_ENTRIES = 2**22
 """Later messages are not divided below this size."""
-LEAST_FOR_AN_OWNER = 2**17
+LEAST_FOR_A_SLICE = 2**17
 """With fewer entries for each process that gets a part of a message, small tiles or padding would cost many bits."""
 ALIGNED_ENTRIES = 8
 """Parts with a multiple of these entries are aligned for nccl, in 16 bits too."""
@@ -42,20 +42,20 @@ class Tiling(MessagePlan):
     """
 
     def __init__(self, layout: Layout, whole: Layout, num_parts: int, num_servers: int, bits: int) -> None:
-        num_owners = num_parts * num_servers
+        num_slices = num_parts * num_servers
         columns = {param.name: columns_of(param.shape) for param in whole.params}
         matrices = [param for param in layout.params if param.numel and columns[param.name]]
         small = [Segment(param, 0, param.numel) for param in layout.params if not columns[param.name]]
         size = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
         messages: list[list[Stack]] = []
         for segments in divided(matrices, columns, message_sizes(sum(param.numel for param in matrices), size), size):
-            stack, ends = _in_tiles(segments, columns, num_owners, bits)
+            stack, ends = _in_tiles(segments, columns, num_slices, bits)
             small += ends
             if stack.segments:
                 messages.append([stack])
         small = [segment for segment in small if segment.numel]
         if small:
-            multiple = num_owners * (1 if num_parts == 1 else ALIGNED_ENTRIES)
+            multiple = num_slices * (1 if num_parts == 1 else ALIGNED_ENTRIES)
             entries = ceil_div(sum(segment.numel for segment in small), multiple) * multiple
             last = messages.pop() if messages else []
             messages.append([*last, Stack(tuple(small), (entries,))])
@@ -64,7 +64,7 @@ class Tiling(MessagePlan):
 
 def message_entries(numel: int, num_parts: int, num_servers: int, is_sharded: bool) -> int:
     """Returns the size that the messages of a process with ``numel`` entries hardly exceed."""
-    least = max(LEAST_ENTRIES, LEAST_FOR_AN_OWNER * num_parts * num_servers)
+    least = max(LEAST_ENTRIES, LEAST_FOR_A_SLICE * num_parts * num_servers)
     most = MOST_ENTRIES_OF_SHARDS if is_sharded else MOST_ENTRIES * num_parts
     wanted = max(numel // MESSAGES_IN_A_STEP, min(numel // (FEW_MESSAGES - 1), SMALL_MESSAGE))
     return min(most, max(least, wanted))
@@ -90,18 +90,18 @@ def divided(
 ) -> Iterator[list[Segment]]:
     """Yields the segments of messages with about the ``wanted`` sizes, none of which is above ``most``.
 
-    It begins with the last parameter, as backward does, and cuts matrices between bands.
+    It begins with the last parameter, as backward does, and cuts matrices between row blocks.
     """
     sizes = iter(wanted)
     message: list[Segment] = []
     room = next(sizes)
     for param in reversed(params):
-        band = _band_entries(columns[param.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
+        step = _cutting_step(columns[param.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
         start = 0
         while start < param.numel:
             left = param.numel - start
             fitting = min(room, MOST_IN_A_SEGMENT)
-            taken = left if left <= fitting else fitting // band * band
+            taken = left if left <= fitting else fitting // step * step
             if taken:
                 message.append(Segment(param, start, start + taken))
                 start += taken
@@ -115,18 +115,18 @@ def divided(
         yield message
 
 
-def _band_entries(columns: int, most: int) -> int:
+def _cutting_step(columns: int, most: int) -> int:
     """Returns the distance of the offsets at which a matrix may be cut: if possible, after the rows of the highest tiles."""
     sizes = (rows * columns for rows in (*reversed(TILE_HEIGHTS), 1))
     return next((size for size in sizes if size <= most), most)
 
 
 def _in_tiles(
-    segments: Sequence[Segment], columns: Mapping[str, int], num_owners: int, bits: int
+    segments: Sequence[Segment], columns: Mapping[str, int], num_slices: int, bits: int
 ) -> tuple[TileStack, list[Segment]]:
     """Returns the tiles of some segments, and the segments' ends that are shorter than a tile's row."""
     matrices = [MatrixSize(segment.numel, columns[segment.param.name]) for segment in segments]
-    tile = tile_shape_for(matrices, num_owners)
+    tile = tile_shape_for(matrices, num_slices)
     tiled = []
     ends = []
     for segment in segments:
@@ -134,5 +134,5 @@ def _in_tiles(
         ends.append(segment._replace(start=border))
         if border > segment.start:
             tiled.append(segment._replace(stop=border))
-    shape = (tile.count_for(matrices, num_owners), *tile)
+    shape = (tile.count_for(matrices, num_slices), *tile)
     return TileStack(tuple(tiled), shape, tuple(columns[segment.param.name] for segment in tiled), bits), ends

@@ -52,12 +52,12 @@ class TileShape(NamedTuple):
     def order_of(self, matrix: MatrixSize) -> tuple[Indices, Indices]:
         """Returns the indices of a matrix's chunks: those that fill whole tiles, one tile after another, and all others."""
         num_strips, length = self.strips_of(matrix)
-        num_bands = length // self.height
+        num_row_blocks = length // self.height
         chunks = np.arange(matrix.entries // self.width, dtype=np.int32)
         grid = chunks[: length * num_strips].reshape(length, num_strips)
-        bands = grid[: num_bands * self.height].reshape(num_bands, self.height, num_strips)
-        ends = grid[num_bands * self.height :]
-        return bands.transpose(0, 2, 1).ravel(), np.concatenate([ends.T.ravel(), chunks[grid.size :]])
+        row_blocks = grid[: num_row_blocks * self.height].reshape(num_row_blocks, self.height, num_strips)
+        ends = grid[num_row_blocks * self.height :]
+        return row_blocks.transpose(0, 2, 1).ravel(), np.concatenate([ends.T.ravel(), chunks[grid.size :]])
 
     def count_for(self, matrices: Sequence[MatrixSize], multiple: int) -> int:
         """Returns how many tiles the chunks of some matrices need, rounded up to a ``multiple``."""
@@ -65,15 +65,15 @@ class TileShape(NamedTuple):
         return -(-chunks // (self.height * multiple)) * multiple
 
 
-def tile_shape_for(matrices: Sequence[MatrixSize], num_owners: int) -> TileShape:
-    """Weighs the bits of scales and padding against shared scales. Each of the owners must get equally many tiles."""
+def tile_shape_for(matrices: Sequence[MatrixSize], num_slices: int) -> TileShape:
+    """Weighs the bits of scales and padding against shared scales. All slices must get equally many tiles."""
     entries = sum(matrix.entries for matrix in matrices)
     # A small matrix matters more than its share of the entries, so it counts with the root of their number.
     weights = {matrix: count * sqrt(matrix.entries) for matrix, count in Counter(matrices).items()}
 
     def cost(tile: TileShape) -> int:
         scale_bits = BITS_OF_A_ROW / tile.width + BITS_OF_A_COLUMN / tile.height
-        tile_bits = tile.count_for(matrices, num_owners) * tile.entries * (BITS_OF_PADDING + scale_bits)
+        tile_bits = tile.count_for(matrices, num_slices) * tile.entries * (BITS_OF_PADDING + scale_bits)
         rest_bits = 16 * sum(matrix.entries % tile.width for matrix in matrices)
         sharing = sum(weight * _cost_of_sharing(matrix, tile) for matrix, weight in weights.items()) / sum(weights.values())
         return round(1e4 * ((tile_bits + rest_bits) / entries + sharing))  # hosts' logarithms may differ in their last bit

@@ -78,26 +78,27 @@ class TileStack(Stack):
 
     # --- payloads ----------------------------------------------------------------------------------------------------
 
-    def encode(self, vectors: Gradients, coder: Compressor, count: int) -> Tensor:
+    def encode(self, vectors: Gradients, compressor: Compressor, count: int) -> Tensor:
         views = self._views(vectors)
         geometry = self._geometry_of_a_slice(count)
         backend = _kernels_for(views, geometry)
         if backend is None:
-            return super().encode(vectors, coder, count)
+            return super().encode(vectors, compressor, count)
         payloads: Tensor = backend.encode_rows(self._rows(views), geometry)
         return payloads[None]
 
-    def write_mean(self, vectors: Gradients, coder: Compressor, payloads: Tensor) -> None:
+    def write_mean(self, vectors: Gradients, compressor: Compressor, payloads: Tensor) -> None:
         views = self._views(vectors)
         geometry = self._geometry_of_a_slice(len(payloads))
         backend = _kernels_for(views, geometry)
         if backend is None:
-            super().write_mean(vectors, coder, payloads)
+            super().write_mean(vectors, compressor, payloads)
         else:
             backend.decode_rows_(self._rows(views), payloads, geometry)
 
     def _geometry_of_a_slice(self, count: int) -> Geometry:
-        return self.geometry._replace(bands=self.geometry.bands // count)
+        """Returns the geometry of one of ``count`` equal slices. Each tile is one of its row blocks."""
+        return self.geometry._replace(row_blocks=self.geometry.row_blocks // count)
 
     # --- the rows' addresses -----------------------------------------------------------------------------------------
 
@@ -146,7 +147,7 @@ def _kernels_for(views: Sequence[Tensor], geometry: Geometry) -> ModuleType | No
     """Returns the back end whose kernels can use these gradients in place; None for plain torch."""
     first = views[0]
     backend = on_gpu if first.is_cuda else kernels
-    if len(first) > 1 or not backend.serve_rows(geometry, first):
+    if len(first) > 1 or not backend.supports_rows(geometry, first):
         return None
     are_alike = all(view.dtype == first.dtype and view.device == first.device and view.is_contiguous() for view in views)
     return backend if are_alike else None

@@ -1,6 +1,16 @@
 """Connects a strategy to torch's ``DistributedDataParallel``, so that DDP sends only what the strategy wants.
 
-Begin with `hook.py`, the communication hook that hands each bucket of gradients to the strategy. `switches.py` turns DDP's syncs
+Begin with `hook.py`. Under ``quantized``, a bucket of gradients goes this way:
+
+1. ``DDPRoute.reduce``, the communication hook, gets it from DDP.
+2. `../routes/gradient_jobs.py` collects a few buckets, and queues a job on the strategy's lane.
+3. That job calls ``reduce_in_place`` of `strategies/compressed.py`.
+4. `compression/by_parts.py` waits until it has all gradients of a message.
+5. `compression/tiles/in_place.py` compresses the message, exchanges it, and decodes the mean into the gradients. If a host has
+   several workers, ``ByParts`` first reduce-scatters among them, and `compression/compressed_mean.py` exchanges each part.
+6. The last job completes the futures of all buckets, for which DDP waits at the end of backward.
+
+ `switches.py` turns DDP's syncs
 of gradients and buffers on and off. `join.py` makes DDP's ``join()`` work under strategies that exchange no gradients.
 `buckets.py` finds the gradients in a bucket, and `bucket_strides.py` keeps ``channels_last`` from scrambling them.
 """

@@ -1,7 +1,7 @@
 """The route through DDP's communication hook, by which a strategy reduces gradients during backward.
 
-``strategy.gradients`` is the lane of a strategy that exchanges gradients itself, for example to compress them. It is None if
-torch's plain all-reduce will do.
+A strategy that compresses gradients does so in the background, on the lane ``strategy.gradients``. That is None if torch's plain
+all-reduce will do.
 
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
@@ -28,10 +28,10 @@ from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
-from disttrain.driver.routes.repeats import CURE_UNDER_DDP, RepeatedExchanges
+from disttrain.driver.routes.repeats import FIX_UNDER_DDP, RepeatedExchanges
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import DelegatesGradients, rounds_of
-from disttrain.worlds.coding_time import timed_event
+from disttrain.worlds.compression_time import timed_event
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import Lane
 
@@ -53,8 +53,8 @@ class DDPRoute(GradientRoute):
 
     For each bucket, the hook starts torch's all-reduce, or passes the gradients on to the strategy's lane, which works while
     backward computes the next ones. A strategy may join buckets, so then all their futures complete with the last job.
-    Exposed communication is the time from the last bucket's call, when this worker has nothing left to compute, to the
-    arrival of the last mean.
+    The exposed communication time runs from the last bucket's call, when this worker has nothing left to compute, to the arrival
+    of the last mean.
 
     The caller registers :meth:`reduce` with ``ddp``. With its option ``skip_all_reduce_unused_params``, DDP may leave out any
     unused bucket, also the last. So a pass may then end with backward. Closing ``undo`` removes the route's own hooks.
@@ -92,7 +92,7 @@ class DDPRoute(GradientRoute):
         self._idle_since: torch.cuda.Event | None = None  # the same point on a GPU, whose time the host does not see
         self._exposed = 0.0
         self._watched = [*parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(CURE_UNDER_DDP, strategy.world)
+        self._repeats = RepeatedExchanges(FIX_UNDER_DDP, strategy.world)
         self._repeats.watch(self._watched, undo or ExitStack())
 
     def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:

@@ -1,6 +1,12 @@
 """The route for a model that FSDP2 shards over several hosts. It hands FSDP's two collectives to `strategies/full_shard/`.
 
-Begin with `route.py`, which `one_mesh.py` gives to a driver. `gradients.py` replaces the reduce-scatter, and `weights.py` the
-all-gather. `fsdp_groups.py` reads what they need of FSDP's inner objects, and `steps.py` watches the optimizers. `proof.py`
-compares both collectives with the library's own.
+`one_mesh.py` chooses this route, and `route.py` builds it. It then runs inside FSDP's own hooks, for each ``FSDPParamGroup``:
+
+1. In forward, FSDP calls the all-gather of `weights.py`. ``FullShard.all_gather_`` first updates this host's copy of the weights,
+   if a step has changed them, and then gathers inside the host.
+2. In backward, FSDP calls the reduce-scatter of `gradients.py`. ``FullShard.reduce_scatter_`` adds inside the host, and sends the
+   compressed sums to the other hosts.
+3. After the optimizer's step, the hooks of `steps.py` mark the shards whose copies are stale.
+
+`fsdp_groups.py` reads FSDP's private attributes. `proof.py` compares both collectives with FSDP's own, once at the start.
 """

@@ -7,10 +7,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
-from disttrain.driver.sharded.counting import parameter_groups
-from disttrain.strategies.full_shard.messages import Row, Shard
+from disttrain.driver.sharded.counting import fsdp_groups_of
+from disttrain.strategies.full_shard.messages import RowOfShards, Shard
 
 FSDP2 = f"FSDP2 in torch {torch.__version__}"
 TORCHS_OWN = "torch.distributed.fsdp."
@@ -22,7 +22,7 @@ OWN_COLLECTIVE = (
 
 def has_replicas(module: nn.Module) -> bool:
     """Returns whether FSDP all-reduces any of a module's gradients between replicas, as on a hybrid mesh with several rows."""
-    return any(getattr(fsdp_group.mesh_info, "replicate_mesh_size", 1) > 1 for fsdp_group in parameter_groups(module))
+    return any(getattr(fsdp_group.mesh_info, "replicate_mesh_size", 1) > 1 for fsdp_group in fsdp_groups_of(module))
 
 
 def process_group_of(fsdp_group: Any) -> Any:
@@ -40,7 +40,7 @@ def sharded_modules() -> list[nn.Module]:
 
 def outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:
     """Returns those of the sharded ``modules`` that lie in no other."""
-    inner = {part for module in modules for part in sharded_parts(module)[1:]}
+    inner = {fsdp_module for module in modules for fsdp_module in fsdp_modules_of(module)[1:]}
     return [module for module in modules if module not in inner]
 
 
@@ -54,7 +54,7 @@ def gathered_dtype(fsdp_group: Any, parameter: Any) -> torch.dtype:
     return (fsdp_group.mp_policy.param_dtype or dtype) if dtype.is_floating_point else dtype
 
 
-def row_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], num_processes: int) -> Row:
+def row_of(parameters: Sequence[Any], names: Sequence[str], dtypes: Sequence[torch.dtype], num_processes: int) -> RowOfShards:
     """Describes a row of FSDP's buffer. FSDP pads all shards of a parameter to one shape, and cuts no row of a matrix."""
     sizes = [parameter.padded_sharded_param_size for parameter in parameters]
     shapes = [(num_processes * size[0], *size[1:]) for size in sizes]

@@ -13,7 +13,7 @@ from disttrain.core.errors import ending_with_the_message
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
 
@@ -23,8 +23,8 @@ class ReduceScatter:
 
     Args:
         names: the name of each of the FSDP group's parameters.
-        holds: is called with the FSDP group in each reduction, and returns whether its sums wait for a later pass.
-        own: counts the bytes that FSDP's own reduce-scatter would send.
+        defers: is called with the FSDP group in each reduction, and returns whether its sums wait for a later pass.
+        baseline: counts the bytes that FSDP's own reduce-scatter would send.
     """
 
     def __init__(
@@ -32,17 +32,17 @@ class ReduceScatter:
         fsdp_group: Any,
         names: Sequence[str],
         exchange: FullShard,
-        holds: Callable[[Any], bool],
-        own: OwnExchange,
+        defers: Callable[[Any], bool],
+        baseline: BaselineTraffic,
         undo: ExitStack,
     ) -> None:
         self._exchange = exchange
         self._fsdp_group = fsdp_group
         self._parameters = dict(zip(names, fsdp_group.fsdp_params, strict=True))
-        self._holds = holds
-        self._own = own
+        self._defers = defers
+        self._baseline = baseline
         self._present: list[str] = []  # the parameters in FSDP's next buffer
-        self._held: set[str] = set()  # those whose sums wait
+        self._deferred: set[str] = set()  # those whose sums wait
         undo.enter_context(replaced(fsdp_group, "_reduce_scatter_comm", self))
         undo.enter_context(wrapped(fsdp_group, "post_backward", self._post_backward))
 
@@ -50,24 +50,24 @@ class ReduceScatter:
     def lacks_sums(self) -> bool:
         """Whether the parameters have gradients that lack the other hosts' sums."""
         is_kept_by_fsdp = self._fsdp_group._partial_reduce_output is not None  # as on a hybrid mesh with one row
-        return any(is_kept_by_fsdp or self._parameters[name].sharded_param.grad is not None for name in self._held)
+        return any(is_kept_by_fsdp or self._parameters[name].sharded_param.grad is not None for name in self._deferred)
 
     def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
         """FSDP calls it for every group in every pass, also for one that the pass has not used."""
         fsdp_group = self._fsdp_group
         with ending_with_the_message():
             fsdp.refuse_own_collectives(fsdp_group)
-        if self._held and not self.lacks_sums:  # the loop has dropped the gradients
-            self._exchange.drop_held(self._held)
-            self._held = set()
-        if self._held and fsdp_group.reduce_grads and not self._holds(fsdp_group):
-            self._give_zeros_to_the_held()
+        if self._deferred and not self.lacks_sums:  # the loop has dropped the gradients
+            self._exchange.drop_deferred(self._deferred)
+            self._deferred = set()
+        if self._deferred and fsdp_group.reduce_grads and not self._defers(fsdp_group):
+            self._give_zeros_to_the_deferred()
         self._present = [name for name, each in self._parameters.items() if fsdp.has_a_gradient(fsdp_group, each)]
         original(*arguments)
 
-    def _give_zeros_to_the_held(self) -> None:
+    def _give_zeros_to_the_deferred(self) -> None:
         """Makes FSDP reduce the parameters that only earlier passes have used, because their sums must still arrive."""
-        for name in self._held:
+        for name in self._deferred:
             parameter = self._parameters[name]
             if not fsdp.has_a_gradient(self._fsdp_group, parameter):
                 parameter.unsharded_param.grad = torch.zeros_like(parameter.unsharded_param)
@@ -80,14 +80,14 @@ class ReduceScatter:
         factor = fsdp.factor_of(op, group.size())
         with ending_with_the_message():
             self._prove(input_tensor, group, op, factor)
-        holds = self._holds(self._fsdp_group)
-        self._count(input_tensor, group, holds)
+        defers = self._defers(self._fsdp_group)
+        self._count(input_tensor, group, defers)
         present = set(self._present)
         names = [name for name, each in self._parameters.items() if each.sharded_param.requires_grad or name in present]
         row = fsdp.row_of([self._parameters[name] for name in names], names, [input_tensor.dtype] * len(names), group.size())
         bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
-        exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, holds)
-        self._held = self._held | present if holds else set()
+        exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
+        self._deferred = self._deferred | present if defers else set()
 
     def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
         exchange = self._exchange
@@ -101,12 +101,12 @@ class ReduceScatter:
             prove_reduce_scatter(exchange, buffer, factor, partial(_by_fsdp, group, op), fsdp.FSDP2)
             exchange.proven.add(settings)
 
-    def _count(self, buffer: Tensor, group: Any, holds: bool) -> None:
+    def _count(self, buffer: Tensor, group: Any, defers: bool) -> None:
         by_nccl = buffer.is_cuda and "nccl" in dist.get_backend_config(group)
         scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
-        self._own.num_bytes += scatter_bytes(buffer.nbytes, group.size())
-        if not holds:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._own.cast_bytes += 2 * transpose_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
+        self._baseline.num_bytes += scatter_bytes(buffer.nbytes, group.size())
+        if not defers:  # ddp_cast sends the gradients and the weights once each, in 16 bits
+            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
 
 
 def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:

@@ -1,4 +1,4 @@
-"""Chooses the route of a driver whose processes all share one sharded model."""
+"""Chooses the route for a run whose processes all share one sharded model."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: in
         if route is not None:
             weights.undo.callback(route.close)
             logger.info(f"{config.name}: {route.description}")
-            route.serve_other_models()
+            route.include_other_models()
             return route
         logger.warning(ON_ONE_HOST.format(name=config.name))
     if spans_hosts and has_own_collectives(weights.module):

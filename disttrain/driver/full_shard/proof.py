@@ -17,7 +17,7 @@ from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.messages import Shard
 
 Collective = Callable[[Tensor, Tensor], object]
-"""A library's own collective, with the program's settings. It takes a flat output and a flat input, and FSDP groups."""
+"""A library's own collective, with the program's settings. It takes a flat output and a flat input, and blocks."""
 DIFFERS = (
     "disttrain's {collective} does not give what that of {library} gives: {what}. No weight has been changed. Remove what the "
     "program changes in that collective, or use the strategy ddp, and please report this with your version of {library}"

@@ -3,7 +3,7 @@
 The program keeps its mesh. The route reads each FSDP group's own process group, so tensor and expert parallelism need nothing of
 it. Other sharded models on the same processes, such as a frozen reference, get a copy of their weights too, which travels once.
 
-In a step that accumulates gradients, the sums for other hosts wait for the last pass, if that is known: to the driver, or because
+In a step that accumulates gradients, the sums for other hosts wait for the last pass, if that is known: to ``attach``, or because
 the loop has called FSDP's ``set_requires_all_reduce`` or ``set_is_last_backward``.
 """
 
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook
@@ -26,11 +26,11 @@ from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.gradients import ReduceScatter
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
-from disttrain.driver.full_shard.weights import GatheredWeights, served_weights
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.full_shard.weights import GatheredWeights, gathered_weights_of
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
-from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.full_shard.exchange import EACH_PASS, FullShard, processes_per_host
@@ -63,7 +63,7 @@ def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: T
     All processes that share the module must call it.
     """
     by_ranks: dict[tuple[int, ...], FullShard | None] = {}
-    for fsdp_group in parameter_groups(module):
+    for fsdp_group in fsdp_groups_of(module):
         ranks = _ranks_of(fsdp_group)
         if len(ranks) > 1 and ranks not in by_ranks:
             by_ranks[ranks] = _connect(fsdp_group, config, traffic, seed)
@@ -92,15 +92,15 @@ def _ranks_of(fsdp_group: Any) -> tuple[int, ...]:
 
 
 class FullShardRoute(GradientRoute):
-    """Serves a ``module`` until :meth:`close`. The module keeps this object alive.
+    """Replaces FSDP's two collectives in a ``module``, until :meth:`close`. The module keeps this object alive.
 
     On a GPU, FSDP reduces in a thread of autograd, while the loop's thread waits. There is no lock.
     """
 
-    own: OwnExchange
+    baseline: BaselineTraffic
     _is_closed = False
     _loop: TrainingLoop | None = None
-    _can_hold: bool | None = None  # is decided in the first pass that is not a step's last
+    _can_defer: bool | None = None  # is decided in the first pass that is not a step's last
 
     def __init__(self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], traffic: Traffic) -> None:
         self._module = module
@@ -108,7 +108,7 @@ class FullShardRoute(GradientRoute):
         self._first = next(iter(exchanges.values()))
         self._undo = ExitStack()
         self.traffic = traffic
-        self.own = OwnExchange("FSDP2", is_estimate=True)
+        self.baseline = BaselineTraffic("FSDP2", is_estimate=True)
         self._fsdp_groups = self._exchanges_of(module)
         self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
         self._others = WeakSet[GatheredWeights]()
@@ -116,18 +116,18 @@ class FullShardRoute(GradientRoute):
         self._passes = 0  # those that have added to the present gradients
         for fsdp_group in self._fsdp_groups:
             fsdp.refuse_own_collectives(fsdp_group)
-        self._weights = GatheredWeights(module, self._fsdp_groups, self.own, is_trained=True)
+        self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, is_trained=True)
         self._scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
-        for part in fsdp.outermost(sharded_parts(module)):
-            self._undo.enter_context(part.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
+        for fsdp_module in fsdp.outermost(fsdp_modules_of(module)):
+            self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
 
     def _scatter_for(self, number: int, fsdp_group: Any) -> ReduceScatter:
         names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.fsdp_params))]
-        return ReduceScatter(fsdp_group, names, self._fsdp_groups[fsdp_group], self._holds, self.own, self._undo)
+        return ReduceScatter(fsdp_group, names, self._fsdp_groups[fsdp_group], self._defers, self.baseline, self._undo)
 
     def _exchanges_of(self, module: nn.Module) -> dict[Any, FullShard]:
-        ranks = {fsdp_group: _ranks_of(fsdp_group) for fsdp_group in parameter_groups(module)}
+        ranks = {fsdp_group: _ranks_of(fsdp_group) for fsdp_group in fsdp_groups_of(module)}
         return {fsdp_group: self._exchanges[ranks[fsdp_group]] for fsdp_group in ranks if ranks[fsdp_group] in self._exchanges}
 
     @property
@@ -152,18 +152,18 @@ class FullShardRoute(GradientRoute):
 
     # --- other models --------------------------------------------------------------------------------------------------
 
-    def serve_other_models(self) -> None:
-        """Serves the all-gathers of each new sharded model that has no route, if its processes are among ours."""
+    def include_other_models(self) -> None:
+        """Replaces the all-gathers of each new sharded model that has no route, if its processes are among ours."""
         new = [module for module in fsdp.sharded_modules() if module not in self._seen]
         self._seen.update(new)
         for module in fsdp.outermost(new) if self._first.keeps_a_copy else ():
             exchanges = self._exchanges_of(module)
             is_free = (
                 all(fsdp.is_replaceable(fsdp_group._all_gather_comm) for fsdp_group in exchanges)
-                and served_weights(module) is None
+                and gathered_weights_of(module) is None
             )
             if exchanges and is_free:
-                self._others.add(GatheredWeights(module, exchanges, self.own, is_trained=False))
+                self._others.add(GatheredWeights(module, exchanges, self.baseline, is_trained=False))
 
     # --- passes --------------------------------------------------------------------------------------------------------
 
@@ -174,25 +174,25 @@ class FullShardRoute(GradientRoute):
         is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
         if not (is_in_backward or self._is_closed):  # an earlier hook of this pass may have closed the route
             self._has_a_new_pass = True
-            self.serve_other_models()
+            self.include_other_models()
 
-    def _holds(self, fsdp_group: Any) -> bool:
-        """Runs before each reduction, and returns whether its sums wait for a later pass."""
+    def _defers(self, fsdp_group: Any) -> bool:
+        """Runs before each reduction, and returns whether its sums for other hosts are deferred to a later pass."""
         if self._has_a_new_pass:
             self._has_a_new_pass = False
             accumulates = any(each.sharded_param.grad is not None for each in fsdp_group.fsdp_params)
             self._passes = self._passes + 1 if accumulates else 1
         loop = self._loop
         is_last = fsdp.is_a_last_pass(fsdp_group) and (loop is None or (loop.completes and not loop.accumulates()))
-        return not is_last and self._may_hold()
+        return not is_last and self._may_defer()
 
-    def _may_hold(self) -> bool:
-        if self._can_hold is None:
+    def _may_defer(self) -> bool:
+        if self._can_defer is None:
             parameters = [each for fsdp_group in self._fsdp_groups for each in fsdp_group.fsdp_params]
             entries = sum(each.padded_sharded_param_size.numel() for each in parameters if each.sharded_param.requires_grad)
-            fits = [exchange.can_hold(entries, self._weights.copy_bytes) for exchange in self._exchanges.values()]
-            self._can_hold = all(fits)
-        return self._can_hold
+            fits = [exchange.can_defer(entries, self._weights.copy_bytes) for exchange in self._exchanges.values()]
+            self._can_defer = all(fits)
+        return self._can_defer
 
     # --- steps ---------------------------------------------------------------------------------------------------------
 
@@ -202,7 +202,7 @@ class FullShardRoute(GradientRoute):
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
-            self._first.tell_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
+            self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
             for fsdp_group in self._fsdp_groups:
                 COUNTED[fsdp.process_group_of(fsdp_group)] = Traffic()
 
@@ -210,8 +210,8 @@ class FullShardRoute(GradientRoute):
         if not self._is_stepped_by(optimizer):
             return
         self._count_the_optimizers_bytes()
-        if self._passes > 1 and self._can_hold is None:
-            self._first.tell_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
+        if self._passes > 1 and self._can_defer is None:
+            self._first.log_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
         self._passes = 0
         if any(scatter.lacks_sums for scatter in self._scatters):
             with ending_with_the_message():
@@ -223,7 +223,7 @@ class FullShardRoute(GradientRoute):
             if sent is not None:
                 host_bytes = exchange.world.hosts.to_all(sent.wire_bytes)
                 self.traffic.add(sent.payload_bytes, sent.wire_bytes, host_bytes)
-                self.own.optimizer_bytes += host_bytes if self.traffic.spans_hosts else sent.wire_bytes
+                self.baseline.optimizer_bytes += host_bytes if self.traffic.spans_hosts else sent.wire_bytes
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------
 

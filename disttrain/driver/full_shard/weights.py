@@ -15,42 +15,44 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.graph_capture import refuse_graph_capture
-from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.strategies.full_shard.messages import Row
+from disttrain.strategies.full_shard.messages import RowOfShards
 from disttrain.strategies.full_shard.weights import WeightCopy
 from disttrain.worlds.traffic import transpose_wire_bytes
 
 COMPARED_ENTRIES = 4
 """So many entries of each shard show that FSDP's buffer has the layout that we expect."""
 OTHER_MODEL = "note: the weights of another sharded model travel only if they change. Their copy takes {size} in each process"
-_SERVED = WeakKeyDictionary[nn.Module, "ref[GatheredWeights]"]()
+_BY_MODULE = WeakKeyDictionary[nn.Module, "ref[GatheredWeights]"]()
 
 
 class GatheredWeights:
-    """Serves the all-gathers of a ``module``'s FSDP groups until :meth:`close`. The module keeps this object alive.
+    """Replaces the all-gathers of a ``module``'s FSDP groups until :meth:`close`. The module keeps this object alive.
 
     Args:
         exchanges: for each of FSDP's groups, the exchange among the processes that share it.
-        own: counts the bytes that FSDP's own all-gathers would send.
+        baseline: counts the bytes that FSDP's own all-gathers would send.
         is_trained: if not, every change is sent exactly.
     """
 
-    def __init__(self, module: nn.Module, exchanges: Mapping[Any, FullShard], own: OwnExchange, is_trained: bool) -> None:
-        for part in sharded_parts(module):
-            earlier = served_weights(part)
+    def __init__(
+        self, module: nn.Module, exchanges: Mapping[Any, FullShard], baseline: BaselineTraffic, is_trained: bool
+    ) -> None:
+        for fsdp_module in fsdp_modules_of(module):
+            earlier = gathered_weights_of(fsdp_module)
             if earlier is not None:
                 earlier.close()
-        self.own = own
+        self.baseline = baseline
         self.is_trained = is_trained
         self._undo = ExitStack()
         self._gathers = {fsdp_group: _AllGather(self, fsdp_group, exchange) for fsdp_group, exchange in exchanges.items()}
@@ -59,18 +61,20 @@ class GatheredWeights:
         self._module = module
         for fsdp_group, gather in self._gathers.items():
             self._undo.enter_context(replaced(fsdp_group, "_all_gather_comm", gather))
-        for part in sharded_parts(module):
-            self._watch(part)
+        for fsdp_module in fsdp_modules_of(module):
+            self._watch(fsdp_module)
         watch_steps(self._before_step, self._after_step, self._undo)
 
-    def _watch(self, part: nn.Module) -> None:
-        gathers = [self._gathers[fsdp_group] for fsdp_group in parameter_groups(part) if fsdp_group in self._gathers]
+    def _watch(self, fsdp_module: nn.Module) -> None:
+        gathers = [self._gathers[fsdp_group] for fsdp_group in fsdp_groups_of(fsdp_module) if fsdp_group in self._gathers]
         before = UncopiedHook(uncompiled(partial(self._before_forward, gathers)))
-        self._undo.enter_context(part.register_forward_pre_hook(before, prepend=True))  # before FSDP's
-        self._undo.enter_context(part.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)), always_call=True))
-        self._undo.enter_context(part.register_state_dict_pre_hook(UncopiedHook(partial(_note_a_save, gathers))))  # type: ignore[no-untyped-call]
-        _SERVED[part] = ref(self)
-        self._undo.callback(_SERVED.pop, part, None)
+        self._undo.enter_context(fsdp_module.register_forward_pre_hook(before, prepend=True))  # before FSDP's
+        self._undo.enter_context(
+            fsdp_module.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)), always_call=True)
+        )
+        self._undo.enter_context(fsdp_module.register_state_dict_pre_hook(UncopiedHook(partial(_note_a_save, gathers))))  # type: ignore[no-untyped-call]
+        _BY_MODULE[fsdp_module] = ref(self)
+        self._undo.callback(_BY_MODULE.pop, fsdp_module, None)
 
     def close(self) -> None:
         """Gives FSDP its own all-gathers back, and frees the copy."""
@@ -88,14 +92,15 @@ class GatheredWeights:
 
     # --- passes --------------------------------------------------------------------------------------------------------
 
-    def _before_forward(self, gathers: list["_AllGather"], part: nn.Module, _: Any) -> None:
+    def _before_forward(self, gathers: list["_AllGather"], fsdp_module: nn.Module, _: Any) -> None:
         refuse_graph_capture()
-        if not _is_in_backward() and (self._outermost is None or part is self._module):  # an interrupted pass has had no end
-            self._outermost = part
+        begins_a_pass = self._outermost is None or fsdp_module is self._module  # an interrupted pass has had no end
+        if begins_a_pass and not _is_in_backward():
+            self._outermost = fsdp_module
             self._unchecked = gathers
 
-    def _after_forward(self, part: nn.Module, *_: Any) -> None:
-        if part is self._outermost:
+    def _after_forward(self, fsdp_module: nn.Module, *_: Any) -> None:
+        if fsdp_module is self._outermost:
             self._outermost = None
 
     def check_before(self, gather: "_AllGather") -> None:
@@ -131,13 +136,13 @@ class _AllGather:
 
     weights: WeightCopy | None = None
 
-    def __init__(self, served: GatheredWeights, fsdp_group: Any, exchange: FullShard) -> None:
+    def __init__(self, gathered: GatheredWeights, fsdp_group: Any, exchange: FullShard) -> None:
         self.exchange = exchange
-        self._served = served
+        self._gathered = gathered
         self._fsdp_group = fsdp_group
-        self._fsdps = fsdp_group._all_gather_comm
+        self._original = fsdp_group._all_gather_comm
 
-    def _row(self) -> Row:
+    def _row(self) -> RowOfShards:
         parameters = self._fsdp_group.fsdp_params
         dtypes = [fsdp.gathered_dtype(self._fsdp_group, each) for each in parameters]
         return fsdp.row_of(parameters, [str(index) for index in range(len(parameters))], dtypes, self.exchange.world.size)
@@ -155,15 +160,15 @@ class _AllGather:
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         if group is not fsdp.process_group_of(self._fsdp_group):  # reshard_after_forward has left the weights in a smaller group
-            return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
+            return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
         sent_by_fsdp = transpose_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
-        self._served.own.num_bytes += sent_by_fsdp
-        self._served.check_before(self)
+        self._gathered.baseline.num_bytes += sent_by_fsdp
+        self._gathered.check_before(self)
         if not fsdp.gathers_plain_tensors(self._fsdp_group):
-            exchange.tell_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
+            exchange.log_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
             exchange.world.traffic.add(input_tensor.nbytes, sent_by_fsdp)
-            return self._fsdps(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
+            return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         if self.weights is None or self.weights.nbytes != input_tensor.nbytes:
             with ending_with_the_message():
                 self.weights = self._new_weights(input_tensor, group)
@@ -172,10 +177,10 @@ class _AllGather:
 
     def _new_weights(self, own: Tensor, group: Any) -> WeightCopy:
         exchange = self.exchange
-        if not self._served.is_trained:
-            exchange.tell_once(OTHER_MODEL.format(size=readable_bytes(self._served.copy_bytes)))
+        if not self._gathered.is_trained:
+            exchange.log_once(OTHER_MODEL.format(size=readable_bytes(self._gathered.copy_bytes)))
         rows = [self._row()] * exchange.hosts.num_hosts
-        weights = exchange.weight_copy(rows, self._shards, is_exact=not self._served.is_trained)
+        weights = exchange.weight_copy(rows, self._shards, is_exact=not self._gathered.is_trained)
         what = "" if self._has_the_layout(weights, own) else "it lays out the shards in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
         if ("all-gather", own.dtype) not in exchange.proven:
@@ -200,10 +205,10 @@ class _AllGather:
         return not (torch.cat(expected) != torch.cat(found)).any()
 
 
-def served_weights(module: nn.Module) -> GatheredWeights | None:
-    """Returns the object that serves a sharded module's all-gathers, if there is one."""
-    served = _SERVED.get(module)
-    return None if served is None else served()
+def gathered_weights_of(module: nn.Module) -> GatheredWeights | None:
+    """Returns the object that has replaced a sharded module's all-gathers, if there is one."""
+    gathered = _BY_MODULE.get(module)
+    return None if gathered is None else gathered()
 
 
 def _note_a_save(gathers: Iterable[_AllGather], *_: Any) -> None:

@@ -45,9 +45,8 @@ class OptimizerCopies:
 
     def found(self) -> dict[str, tuple[ParameterSlice, Tensor]]:
         """Returns each copy and its parameter's slice of the vector, by a name that is the same on all workers."""
-        copies: dict[
-            int, tuple[str, ParameterSlice, Tensor]
-        ] = {}  # by address: a wrapper may show the state of the optimizer inside
+        # They are keyed by address, because a wrapper may show the state of the optimizer inside.
+        copies: dict[int, tuple[str, ParameterSlice, Tensor]] = {}
         self._classify_new_keys()
         for (number, key), is_copy in self._is_copy.items():
             if is_copy:

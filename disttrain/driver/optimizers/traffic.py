@@ -36,9 +36,8 @@ class OptimizerTraffic:
         self._strategy = strategy
         world = strategy.world
         foreign = [optimizer for optimizer in optimizers if not type(optimizer).__module__.startswith(COUNTED_OR_SILENT)]
-        sends_between_workers = (
-            weights.is_whole and world.size > 1 and not world.elastic
-        )  # or its bytes stay inside a shard group
+        # Otherwise the optimizer's bytes stay inside a shard group.
+        sends_between_workers = weights.is_whole and world.size > 1 and not world.elastic
         self._foreign = foreign if sends_between_workers else []
         self.may_send = bool(self._foreign)
         self.sent_bytes = 0

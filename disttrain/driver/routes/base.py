@@ -1,4 +1,4 @@
-"""The interface of a route: the way by which a step's gradients reach the strategy, and their mean comes back."""
+"""The interface of a *route*: the way by which a step's gradients reach the strategy, and their mean comes back."""
 
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.step_counts import StepCounts
@@ -41,7 +41,7 @@ class GradientRoute:
     and :meth:`prepare`. All of these run in the loop's thread.
     """
 
-    own: OwnExchange | None = None
+    baseline: BaselineTraffic | None = None
     """The bytes of the library's own collectives, if the route counts those that it replaces."""
 
     def follow(self, loop: TrainingLoop) -> None:

@@ -38,7 +38,7 @@ class DelayedRoute(GradientRoute):
         self._undo = undo
         self._late_sending: LateSending | None = None
         self._common_steps: CommonSteps | None = None
-        if strategy.gradients is not None and strategy.gradients.runs_at_once:  # a lane of nccl
+        if strategy.gradients is not None and strategy.gradients.runs_inline:  # a lane of nccl
             trained = [parameter for parameter in parameters if parameter.requires_grad]
             self._late_sending = LateSending(strategy, modules, trained, undo)
 

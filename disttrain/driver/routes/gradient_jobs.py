@@ -44,16 +44,16 @@ class GradientJobs:
         self._is_whole_pass = is_whole_pass
         self._added: set[str] = set()
         self._min_entries = least_entries(strategy.layout)
-        self._held: list[tuple[ParameterSlice | None, Tensor]] = []  # the gradients for the next job
-        self._held_entries = 0
+        self._collected: list[tuple[ParameterSlice | None, Tensor]] = []  # the gradients for the next job
+        self._collected_entries = 0
         self._copies: list[tuple[Tensor, Tensor]] = []  # of gradients that are not contiguous; only jobs use this list
-        if is_whole_pass and lane.runs_at_once and isinstance(strategy, ReducesInPlace):
+        if is_whole_pass and lane.runs_inline and isinstance(strategy, ReducesInPlace):
             strategy.before_the_first_job()
 
     def add(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
         """Takes gradients in their parameters' shapes. The caller keeps them alive."""
-        self._hold(params, gradients)
-        if self._held_entries >= self._min_entries:
+        self._collect(params, gradients)
+        if self._collected_entries >= self._min_entries:
             self._start(is_last=False)
 
     def has_any(self, params: Sequence[ParameterSlice | None]) -> bool:
@@ -63,28 +63,28 @@ class GradientJobs:
         """Starts the last job. After a whole pass, the strategy gets zeros for those of its parameters that have not come."""
         if self._is_whole_pass and self._strategy.gradients is not None:  # None: the strategy has no reduction of its own
             missing = [param for param in self._strategy.layout.params if param.name not in self._added]
-            self._hold(missing, [self._strategy.x.new_zeros(param.shape) for param in missing])
+            self._collect(missing, [self._strategy.x.new_zeros(param.shape) for param in missing])
         return self._start(is_last=True)
 
-    def _hold(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
-        self._held += zip(params, gradients, strict=True)
-        self._held_entries += sum(gradient.numel() for gradient in gradients)
+    def _collect(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
+        self._collected += zip(params, gradients, strict=True)
+        self._collected_entries += sum(gradient.numel() for gradient in gradients)
         self._added.update(param.name for param in params if param is not None)
 
     def _start(self, is_last: bool) -> InFlight:
-        held = self._held
-        self._held = []
-        self._held_entries = 0
+        collected = self._collected
+        self._collected = []
+        self._collected_entries = 0
 
         # A job must not change its arguments, and this one overwrites the gradients. So it takes them from the closure.
         def job() -> Tensor:
-            self._reduce(held, is_last)
+            self._reduce(collected, is_last)
             return self._strategy.x.new_empty(1)  # a future of torch waits for a GPU only if it holds a tensor there
 
         return self._lane.start(update_wrapper(job, self._reduce))  # the job gets that method's name
 
-    def _reduce(self, held: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> None:
-        rows = [(param, self._as_a_row(gradient)) for param, gradient in held]
+    def _reduce(self, collected: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> None:
+        rows = [(param, self._as_a_row(gradient)) for param, gradient in collected]
         if rows and self._factor != 1:
             torch._foreach_mul_([row for _, row in rows], self._factor)
         params = [param for param, _ in rows if param is not None]

@@ -20,10 +20,10 @@ from disttrain.worlds.world import World
 
 REPEATED = (
     "the loop accumulates gradients, and exchanges their growing sum in several passes of one step. Each exchange rounds that "
-    "sum again, so the gradient gets less exact with every pass. {cure}, which also saves most of the bytes"
+    "sum again, so the gradient gets less exact with every pass. {fix}, which also saves most of the bytes"
 )
-CURE_UNDER_DDP = "Run all passes but the last inside `with model.no_sync():`"
-CURE_UNDER_FSDP = "Call model.set_requires_all_reduce(False) before the earlier passes, and (True) before the last"
+FIX_UNDER_DDP = "Run all passes but the last inside `with model.no_sync():`"
+FIX_UNDER_FSDP = "Call model.set_requires_all_reduce(False) before the earlier passes, and (True) before the last"
 
 
 class RepeatedExchanges:
@@ -32,9 +32,9 @@ class RepeatedExchanges:
     It needs no optimizer. A loop that drops its gradients, or moves the weights, between two passes does not accumulate.
     """
 
-    def __init__(self, cure: str, world: World) -> None:
+    def __init__(self, fix: str, world: World) -> None:
         self._logs = logs_for_host(world)
-        self._message = REPEATED.format(cure=cure)
+        self._message = REPEATED.format(fix=fix)
         self._version: int | None = None  # of the parameter in the last exchange, until its gradient is seen to be dropped
         self._holds_a_mean = False
         self._suspicions = 0

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 
 HALVES = (torch.bfloat16, torch.float16)
 CHANGED_IN_PLACE = "one of the variables needed for gradient computation has been modified by an inplace operation"
@@ -35,10 +35,10 @@ _RUNNING = threading.local()
 
 def free_autocast_copies(module: nn.Module) -> None:
     """Hooks the layers in the sharded submodules of ``module``, for any autocast. Other parameters are whole anyway."""
-    fsdp_modules = (part for part in sharded_parts(module) if part is not module)
+    fsdp_modules = (part for part in fsdp_modules_of(module) if part is not module)
     innermost = {layer: fsdp_module for fsdp_module in fsdp_modules for layer in fsdp_module.modules()}
     for layer, fsdp_module in innermost.items():
-        has_inner_modules = any(part is not layer for part in sharded_parts(layer))
+        has_inner_modules = any(part is not layer for part in fsdp_modules_of(layer))
         if _has_matrices(layer) and not has_inner_modules and layer not in _HOOKED:
             _HOOKED.add(layer)
             layer.register_forward_pre_hook(partial(_enter, fsdp_module))

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
 
@@ -27,7 +27,7 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
     by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config(group)
     # gloo's reduce-scatter is an all-reduce of which it keeps a part; the kernel counts as many bytes.
     scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes
-    for part in sharded_parts(module):
+    for part in fsdp_modules_of(module):
         gather = _Rounded if rounded and part is not module else _Counted
         part.set_custom_all_gather(gather(traffic, _all_gather, all_gather_wire_bytes))
         part.set_custom_reduce_scatter(_Counted(traffic, _reduce_scatter, scatter_bytes))
@@ -35,14 +35,14 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
 
 def has_own_collectives(module: nn.Module) -> bool:
     """Returns whether a script has replaced FSDP's collectives, which counting would undo. Torch has no public way to ask."""
-    kinds = {type(comm) for group in parameter_groups(module) for comm in (group._all_gather_comm, group._reduce_scatter_comm)}
+    kinds = {type(comm) for group in fsdp_groups_of(module) for comm in (group._all_gather_comm, group._reduce_scatter_comm)}
     return any(kind.__name__ not in REPLACEABLE for kind in kinds)
 
 
-def parameter_groups(module: nn.Module) -> list[Any]:
+def fsdp_groups_of(module: nn.Module) -> list[Any]:
     """Returns FSDP's own objects for the parameters that it gathers and reduces together."""
     groups: list[Any] = []
-    for part in sharded_parts(module):
+    for part in fsdp_modules_of(module):
         state = part._get_fsdp_state()
         groups += getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]  # older torch has only one
     return [group for group in groups if group]

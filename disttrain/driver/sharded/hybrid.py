@@ -29,7 +29,7 @@ from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.driver.sharded.counting import fsdp_groups_of
 
 Hook = Callable[[Tensor], None]
 SEES_ONE_HOST = (
@@ -64,7 +64,7 @@ class ReplicaSwitch:
 
     def __init__(self, module: nn.Module, undo: ExitStack) -> None:
         self.alone = _OnlyThisProcess()
-        self.groups = [group for group in parameter_groups(module) if hasattr(group.mesh_info, "replicate_process_group")]
+        self.groups = [group for group in fsdp_groups_of(module) if hasattr(group.mesh_info, "replicate_process_group")]
         self.after_all_reduce: dict[int, Hook] = {}
         self._replicas = {id(group.mesh_info): group.mesh_info.replicate_process_group for group in self.groups}
         undo.callback(self.keep_apart, False)

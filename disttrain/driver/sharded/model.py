@@ -15,7 +15,7 @@ from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import check_alike
 from disttrain.driver.sharded.autocast import free_autocast_copies
-from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.driver.sharded.division import OwnedSlice
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.worlds.same_start import sync_initial_state
@@ -153,7 +153,7 @@ def start_from_one_model(module: nn.Module, shard_group: ShardGroup) -> None:
 
 def refuse_other_parallelism(module: nn.Module) -> None:
     """Raises a UserError if a parameter's mesh has more processes than FSDP uses. A driver would take them for replicas."""
-    for fsdp_group in parameter_groups(module):
+    for fsdp_group in fsdp_groups_of(module):
         used_by_fsdp = getattr(fsdp_group.mesh_info, "shard_mesh_size", 1) * getattr(
             fsdp_group.mesh_info, "replicate_mesh_size", 1
         )

@@ -12,7 +12,7 @@ from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.proof import ReductionProof
 from disttrain.driver.sharded.shard_gradients import FSDPRoute
 from disttrain.strategies.base import Strategy
-from disttrain.worlds.coding_time import Moment, moment_on
+from disttrain.worlds.compression_time import Moment, moment_on
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 from disttrain.worlds.world import World
 

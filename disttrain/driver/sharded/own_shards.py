@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from disttrain.compression.feedback_states import is_expendable
 from disttrain.compression.reducers import SERVER_ERROR
-from disttrain.core.dtensors import shard_of, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, shard_of
 from disttrain.core.parameters import Layout, lay_out
 from disttrain.driver.model_state.weights import vector_without_memory
 from disttrain.driver.sharded.model import ShardedModel
@@ -42,7 +42,7 @@ class OwnShards(ModelPart):
     def __init__(self, module: nn.Module, shard_group: ShardGroup, model: ShardedModel | None = None) -> None:
         self.shard_group = shard_group
         self.model = model or ShardedModel(module, shard_group)
-        modules = sharded_parts(module)
+        modules = fsdp_modules_of(module)
         trained = self.model.trained
         # Outer modules come first, so the innermost one that has a parameter wins.
         innermost = {parameter: number for number, fsdp_module in enumerate(modules) for parameter in fsdp_module.parameters()}

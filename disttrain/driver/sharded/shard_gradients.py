@@ -24,7 +24,7 @@ from torch.autograd import Variable
 from torch.compiler import disable as uncompiled
 from torch.utils._pytree import tree_leaves
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.log import logger
@@ -33,7 +33,7 @@ from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
 from disttrain.driver.routes.in_step import OWN_GRADIENT, StepRoute
-from disttrain.driver.routes.repeats import CURE_UNDER_FSDP, RepeatedExchanges
+from disttrain.driver.routes.repeats import FIX_UNDER_FSDP, RepeatedExchanges
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.proof import ReductionProof
 from disttrain.strategies.base import Strategy
@@ -97,8 +97,8 @@ class ShardsInTheStep(StepRoute):
     def _lane_between_hosts(self) -> Lane:
         sender = self._strategy.inner if isinstance(self._strategy, Delayed) else self._strategy
         assert isinstance(sender, InGroups)
-        assert sender.owners is not None
-        [lane] = sender.owners.across.values()
+        assert sender.group_lanes is not None
+        [lane] = sender.group_lanes.across.values()
         return lane
 
     def _new_jobs(self, lane: Lane, passes: int = 1, is_whole_pass: bool = True) -> GradientJobs:
@@ -148,8 +148,8 @@ class FSDPRoute(ShardsInTheStep):
         self._was_sent = False  # whether this step's gradients were exchanged
         self._has_unsent = False  # whether FSDP has reduced any gradient since the last exchange
         self._missing_here: list[str] = []  # the parameters that had no gradient in this host before the exchange
-        fsdp_modules = sharded_parts(module)
-        inner = {child for fsdp_module in fsdp_modules for child in sharded_parts(fsdp_module)[1:]}
+        fsdp_modules = fsdp_modules_of(module)
+        inner = {child for fsdp_module in fsdp_modules for child in fsdp_modules_of(fsdp_module)[1:]}
         self._roots = [fsdp_module for fsdp_module in fsdp_modules if fsdp_module not in inner]
         for fsdp_module in fsdp_modules:
             handle = fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward)))
@@ -160,7 +160,7 @@ class FSDPRoute(ShardsInTheStep):
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         after_each_gradient(self._parameters.values(), self._after_reduction, undo)
         self._watched = [*self._parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(CURE_UNDER_FSDP, strategy.world)
+        self._repeats = RepeatedExchanges(FIX_UNDER_FSDP, strategy.world)
 
     @property
     def waits_for_the_step(self) -> bool:

@@ -13,20 +13,20 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain.core.wrapping import wrapped
-from disttrain.driver.gain import OwnExchange
-from disttrain.driver.sharded.counting import parameter_groups
+from disttrain.driver.gain import BaselineTraffic
+from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
 
 replacing_meshes: list[Any] = []
 """The hybrid meshes that disttrain has given to FSDP in place of a mesh of all processes."""
 
 
-def count_unattached_bytes(module: nn.Module, undo: ExitStack) -> OwnExchange | None:
+def count_unattached_bytes(module: nn.Module, undo: ExitStack) -> BaselineTraffic | None:
     """Returns counters that grow until ``undo`` is closed; None if the module has no hybrid mesh."""
-    groups = [group for group in parameter_groups(module) if hasattr(group.mesh_info, "replicate_process_group")]
+    groups = [group for group in fsdp_groups_of(module) if hasattr(group.mesh_info, "replicate_process_group")]
     if not groups:
         return None
-    own = OwnExchange("FSDP2", is_estimate=True)
+    own = BaselineTraffic("FSDP2", is_estimate=True)
     for group in groups:
         if _was_over_all_processes(group):
             undo.enter_context(wrapped(group, "unshard", partial(_gather, own, group)))
@@ -38,7 +38,7 @@ def _was_over_all_processes(group: Any) -> bool:
     return any(group.mesh_info.mesh is mesh for mesh in replacing_meshes)  # the program's own may be equal to one
 
 
-def _gather(own: OwnExchange, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+def _gather(own: BaselineTraffic, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
     was_under_way = group._all_gather_result is not None
     original(*args, **kwargs)
     if not was_under_way and group._all_gather_result is not None:
@@ -47,13 +47,13 @@ def _gather(own: OwnExchange, group: Any, original: Callable[..., None], /, *arg
         own.num_bytes += transpose_wire_bytes(whole_bytes, group.mesh_info.mesh.size())
 
 
-def _reduce(own: OwnExchange, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+def _reduce(own: BaselineTraffic, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
     if group.reduce_grads:
         _count_a_reduction(own, group)
     original(*args, **kwargs)
 
 
-def _count_a_reduction(own: OwnExchange, group: Any) -> None:
+def _count_a_reduction(own: BaselineTraffic, group: Any) -> None:
     mesh = group.mesh_info.mesh
     policy = group.mp_policy
     weights = [each.sharded_param for each in group.fsdp_params if _has_a_gradient(each)]

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from disttrain.core.dtensors import is_sharded, reshard, shard_of, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, is_sharded, reshard, shard_of
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
@@ -26,7 +26,7 @@ def reduce_unused_parameters(module: nn.Module) -> None:
     """Installs the hooks, once for each module. Does nothing for a single process, or with a torch that cannot send the zeros."""
     reshard(module)
     trained: Any = next((p for p in module.parameters() if p.requires_grad and is_sharded(p)), None)
-    parts = [part for part in sharded_parts(module) if hasattr(part, "set_reduce_scatter_unused_params")]
+    parts = [part for part in fsdp_modules_of(module) if hasattr(part, "set_reduce_scatter_unused_params")]
     if trained is None or trained.device_mesh.size() == 1 or module in _HOOKED:
         return
     _HOOKED.add(module)
@@ -91,7 +91,7 @@ def _weakly(parameter: _Parameter, act: Callable[[_Parameter], None]) -> Callabl
 
 def _parameters_of(part: nn.Module) -> Iterator[_Parameter]:
     """Yields once each parameter that FSDP gathers for ``part`` itself."""
-    inner = {parameter for child in sharded_parts(part)[1:] for parameter in child.parameters()}
+    inner = {parameter for child in fsdp_modules_of(part)[1:] for parameter in child.parameters()}
     for name, parameter in part.named_parameters():
         if is_sharded(parameter) and parameter not in inner:
             owner, _, own_name = name.rpartition(".")

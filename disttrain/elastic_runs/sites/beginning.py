@@ -37,9 +37,8 @@ class SiteStarter(Starter):
     def _weigh_workers(self, balancer: Balancer) -> None:
         super()._weigh_workers(balancer)
         request = self.request
-        if (
-            self.world.is_private and self.world.shard_group.is_leader and request.samples
-        ):  # the balancer knows no other site's size
+        # In a private run, the balancer knows no other site's size.
+        if self.world.is_private and self.world.shard_group.is_leader and request.samples:
             samples_seen = (request.steps or 0) * (request.batch_size or 0)
             warn_of_repeats(samples_seen, request.samples, "add data, or agree on fewer steps")
 

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, exit_without_traceback
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
@@ -154,7 +154,7 @@ class AttachedSite:
         model, module, optimizers, request = unwrap(model, optimizer, request)
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run syncs only trained weights
             sync_initial_state(module, processes or connect(model), model.parameters_to_ignore)
-        elif not sharded_parts(module) and dist.is_initialized() and dist.get_world_size() > 1:
+        elif not fsdp_modules_of(module) and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         return self.attach(module, optimizers, request)
 
@@ -397,7 +397,7 @@ class AttachedSite:
 
     def merge_at_the_end(self, average: nn.Module) -> None:
         """Registers a copy of the model, which the last step merges. Sites are not in the same step at any other time."""
-        if sharded_parts(average):
+        if fsdp_modules_of(average):
             raise UserError("merge_average() needs a whole copy of the model, and this one is sharded: leave it out")
         if any(each is average for each in self._averages):
             return

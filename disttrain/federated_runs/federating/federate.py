@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.config import LoadedConfig, RunConfig, load_config
 from disttrain.config.load import read_file
 from disttrain.config.published import named_modules
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, exit_without_traceback, users_mistakes
 from disttrain.core.frozen_base import last_hash, running_hashes
 from disttrain.core.log import logger
@@ -158,7 +158,7 @@ class _UsersCode:
         """Freezes, shards and moves the module. Returns the config with the limit that the loaders set for a pass."""
         assert config.federated is not None
         config.freeze(self.module)
-        is_sharded = bool(sharded_parts(self.module))
+        is_sharded = bool(fsdp_modules_of(self.module))
         if config.is_sharded and not is_sharded:
             sharing_processes(group)
             shard(self.module, mesh_of(device))

@@ -23,7 +23,7 @@ from disttrain.strategies.every_step import DDPConfig, InGroupsConfig
 from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 
 ENCODING_BYTES, DECODING_BYTES, STATE_BYTES = 85, 12, 34
-"""What kernels read and write for each coded entry: to encode it, to decode one payload, and for each state of error feedback."""
+"""The bytes that kernels move for each entry: to encode it, to decode one payload, and for each state of error feedback."""
 PLAIN_BYTES, JOINING_BYTES, TRIAL_BYTES = 23, 16, 160
 """The same for an entry that is sent without a code, that a group cuts into parts and joins again, and for a trial step."""
 CODING_LAUNCHES, SERVER_LAUNCHES, PLAIN_LAUNCHES = 72, 54, 12
@@ -119,7 +119,7 @@ def _kernels(config: StrategyConfig, numel: int, messages: Messages, senders: Se
     for_a_call = CODING_LAUNCHES + (SERVER_LAUNCHES if messages.has_two_phases else 0)
     if sends_tiles(config):  # they are permuted on the way out and back, and their parameters are joined without a group too
         joining = 2 * JOINING_BYTES * own * senders.group_size
-    if isinstance(config.feedback, CompactEF14):  # each error is decoded and coded again, and so is the own payload
+    if isinstance(config.feedback, CompactEF14):  # each error is decoded and encoded again, and so is the own payload
         for_an_entry += ENCODING_BYTES + 4 * DECODING_BYTES
         for_a_call += COMPACT_LAUNCHES * (2 if messages.has_two_phases else 1)
     return Kernels(for_a_call * messages.calls, for_an_entry * own + joining)

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from disttrain.strategies.auto import optimizers
 from disttrain.strategies.roles import Shards
 from disttrain.strategies.thin_link.strategy import ThinLink
-from disttrain.worlds.part_owners import PartOwners, lanes_across, lanes_inside
+from disttrain.worlds.group_lanes import GroupLanes, lanes_across, lanes_inside
 from disttrain.worlds.world import Lane
 
 CHUNK_ENTRIES = 2**24
@@ -71,23 +71,23 @@ class ReplicaPeers:
 
     def _broadcast_by_parts(self, chunk: Tensor) -> Tensor:
         """Lets each worker of the first host send a part. gloo's own tree would cross the link once for each worker."""
-        owners = self._owners
-        (inside,) = owners.inside
-        ((local_rank, across),) = owners.across.items()
+        group_lanes = self._group_lanes
+        (inside,) = group_lanes.inside
+        ((local_rank, across),) = group_lanes.across.items()
         if across.rank == 0:
             chunk = inside.broadcast(chunk)
         entries = chunk.shape[1]
-        parts = torch.nn.functional.pad(chunk, (0, -entries % owners.size)).chunk(owners.size, dim=1)
+        parts = torch.nn.functional.pad(chunk, (0, -entries % group_lanes.size)).chunk(group_lanes.size, dim=1)
         return inside.gather(across.broadcast(parts[local_rank])).flatten(1)[:, :entries]
 
     @cached_property
-    def _owners(self) -> PartOwners:
+    def _group_lanes(self) -> GroupLanes:
         """Created at first use, which all workers reach in the same step."""
         world = self._rounds.world
         size = world.hosts.group_size
         inside = lanes_inside(world, size, "changes", in_step=False)
         across = lanes_across(world, size, "changes", in_step=False)
-        return PartOwners(inside, across, size)
+        return GroupLanes(inside, across, size)
 
     @property
     def optimizers_fingerprint(self) -> int:

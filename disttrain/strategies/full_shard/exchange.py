@@ -1,8 +1,8 @@
 """The two collectives of a full shard, for a route that takes them from a sharding library.
 
-A route describes the parameters that the library gathers or reduces together by the shards that each rank has of them. It calls
-:meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each block's weights, and
-:meth:`FullShard.reduce_scatter_` for its gradients.
+The library gathers and reduces some parameters together, such as a layer's. For each such set, a route makes a ``WeightCopy`` and
+a ``GradientBucket``. It calls :meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each copy, and
+:meth:`FullShard.reduce_scatter_` for each bucket.
 
 All of these block the caller. On a GPU, they block only the caller's stream, so they overlap with computing wherever the
 library's own collectives would.
@@ -27,14 +27,14 @@ from disttrain.core.tensors import copy_each_
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
 from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Planner, Row, plan_messages
+from disttrain.strategies.full_shard.messages import Planner, RowOfShards, plan_messages
 from disttrain.strategies.full_shard.weights import WeightCopy
 from disttrain.worlds.process.memory import installed_bytes
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 
 PLANS = 256
-"""The number of plans that are kept. A model's equal blocks share one."""
+"""The number of plans that are kept. A model's equal layers share one."""
 CHANGES_TO_NOTICE = 8
 NOTICEABLE_SHARE = 0.1
 """A loop is told of exact transfers after so many changes of the weights, if they concern this share of a model's bytes."""
@@ -74,19 +74,19 @@ class FullShard:
         self.config = config
         self.hosts = HostGroups(world, processes_per_host(world, config))
         self.plan: Planner = lru_cache(PLANS)(plan_messages)
-        self.of_weights = compressor_of_weights(config)
+        self.weight_compressor = compressor_of_weights(config)
         self.keeps_a_copy = config.weight_bits != "no_copy"
-        self._of_gradients = compression_of_gradients(config)
+        self._gradient_config = compression_of_gradients(config)
         self.proven: set[Hashable] = set()
         self._seed = seed
         self._gradients: dict[str, GradientBucket] = {}  # by the name of each of its shards
-        self._holding: dict[GradientBucket, None] = {}  # the buckets whose sums wait, in the order of their first pass
+        self._deferring: dict[GradientBucket, None] = {}  # the buckets whose sums wait, in the order of their first pass
         self._restored: dict[str, Tensor] = {}  # the saved states of buckets that have not been reduced yet
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
 
     # --- gradients -----------------------------------------------------------------------------------------------------
 
-    def gradient_bucket(self, rows: Sequence[Row], like: Tensor, exactly: bool = False) -> GradientBucket:
+    def gradient_bucket(self, rows: Sequence[RowOfShards], like: Tensor, exactly: bool = False) -> GradientBucket:
         """Returns a bucket that has these shards. It replaces, with their error feedback, any buckets that have only some.
 
         With ``exactly``, it has no others. What is compressed together then does not depend on earlier steps.
@@ -98,41 +98,43 @@ class FullShard:
         replaced = {self._gradients[shard.name] for shard in shards if shard.name in self._gradients}
         self._gradients = {name: each for name, each in self._gradients.items() if each not in replaced}
         if any(each.states for each in replaced):
-            self.tell_once("note: other parameters are reduced together now, so their error feedback begins anew")
-        bucket = GradientBucket(self.hosts, rows, self._of_gradients, self.plan, like, self._seed)
+            self.log_once("note: other parameters are reduced together now, so their error feedback begins anew")
+        bucket = GradientBucket(self.hosts, rows, self._gradient_config, self.plan, like, self._seed)
         self._gradients |= dict.fromkeys((shard.name for shard in shards), bucket)
         self._restore(bucket)
         return bucket
 
     def reduce_scatter_(
-        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool = False
+        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], defers: bool = False
     ) -> dict[str, Tensor]:
         """Writes ``factor`` times the sum of all processes' gradients for this process into ``own [n]``.
 
         Args:
             buffer: this process's gradients ``[N, n]`` for all processes. It is overwritten.
             names: those of the bucket's shards that the buffer has, in its order.
-            holds: whether the sums for other hosts wait for a later pass. Until then, ``own`` gets only this host's sum.
+            defers: whether the sums for other hosts wait for a later pass. Until then, ``own`` gets only this host's sum.
 
         Returns:
             What the caller must still add to the gradients of shards that only earlier passes had, by their names.
         """
-        late: dict[str, Tensor] = self.hosts.across.run(partial(self._reduce_scatter_, bucket, own, buffer, factor, names, holds))
+        late: dict[str, Tensor] = self.hosts.across.run(
+            partial(self._reduce_scatter_, bucket, own, buffer, factor, names, defers)
+        )
         return late
 
     def _reduce_scatter_(
-        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], holds: bool
+        self, bucket: GradientBucket, own: Tensor, buffer: Tensor, factor: float, names: Sequence[str], defers: bool
     ) -> dict[str, Tensor]:
         others = self.hosts.sum_inside_(own, buffer, factor)
-        if not holds and not bucket.holds_sums and list(names) == [shard.name for shard in bucket.shards]:
+        if not defers and not bucket.has_deferred_sums and list(names) == [shard.name for shard in bucket.shards]:
             bucket.add_received_(own, others, self.present_scale())
             return {}
-        bucket.hold(others, names)
-        if holds:
-            self._holding[bucket] = None
+        bucket.defer(others, names)
+        if defers:
+            self._deferring[bucket] = None
             return {}
-        self._holding.pop(bucket, None)
-        received = bucket.send_held(self.present_scale())
+        self._deferring.pop(bucket, None)
+        received = bucket.send_deferred(self.present_scale())
         present = [received.pop(name) for name in names]
         torch._foreach_add_(own.split([len(each) for each in present]), present)
         return received
@@ -141,45 +143,48 @@ class FullShard:
         return None if self.loss_scale is None else self.loss_scale()
 
     @property
-    def holds_sums(self) -> bool:
-        return bool(self._holding)
+    def has_deferred_sums(self) -> bool:
+        return bool(self._deferring)
 
-    def send_held(self) -> dict[str, Tensor]:
+    def send_deferred(self) -> dict[str, Tensor]:
         """Sends the sums of buckets that the last pass has left out. Returns what the caller must add to their gradients."""
         late: dict[str, Tensor] = {}
-        for bucket in self._holding:
-            for name, received in self.hosts.across.run(partial(bucket.send_held, self.present_scale())).items():
-                late[name] = late[name] + received if name in late else received  # a bucket that was replaced still holds sums
-        self._holding.clear()
+        for bucket in self._deferring:
+            for name, received in self.hosts.across.run(partial(bucket.send_deferred, self.present_scale())).items():
+                # A name may come twice, because a bucket that was replaced still has deferred sums.
+                late[name] = late[name] + received if name in late else received
+        self._deferring.clear()
         return late
 
-    def drop_held(self, names: Collection[str]) -> None:
+    def drop_deferred(self, names: Collection[str]) -> None:
         """Forgets the sums of the buckets with some of these shards, because the loop has dropped their gradients."""
-        for bucket in [each for each in self._holding if any(shard.name in names for shard in each.shards)]:
-            bucket.drop_held()
-            del self._holding[bucket]
+        for bucket in [each for each in self._deferring if any(shard.name in names for shard in each.shards)]:
+            bucket.drop_deferred()
+            del self._deferring[bucket]
 
-    def can_hold(self, trained_entries: int, copy_bytes: int) -> bool:
+    def can_defer(self, trained_entries: int, copy_bytes: int) -> bool:
         """Returns whether sums may wait for a step's last pass, and says so if not. The sizes are those of this process.
 
         It goes by arithmetic, and not by the free memory, so that a resumed run decides alike.
         """
-        held_bytes = 4 * (self.hosts.num_hosts - 1) * trained_entries
+        deferred_bytes = 4 * (self.hosts.num_hosts - 1) * trained_entries
         room = SHARE_FOR_STATE * installed_bytes(self.world.device, self.hosts.per_host)
-        is_short = self.hosts.in_any_process(held_bytes + copy_bytes + STATE_BYTES * trained_entries > room)
+        is_short = self.hosts.in_any_process(deferred_bytes + copy_bytes + STATE_BYTES * trained_entries > room)
         if is_short or not self.keeps_a_copy:
             why = "would leave little memory" if self.keeps_a_copy else "are not kept under weight_bits=no_copy"
-            self.tell_once(EACH_PASS.format(reason=f"their sums, {readable_bytes(held_bytes)} in each process, {why}"))
+            self.log_once(EACH_PASS.format(reason=f"their sums, {readable_bytes(deferred_bytes)} in each process, {why}"))
             return False
-        self.tell_once(f"note: the loop accumulates gradients. Their sums wait for a step's last pass, which takes "
-                       f"{readable_bytes(held_bytes)} in each process")  # fmt: skip
+        self.log_once(f"note: the loop accumulates gradients. Their sums wait for a step's last pass, which takes "
+                       f"{readable_bytes(deferred_bytes)} in each process")  # fmt: skip
         return True
 
     # --- weights -------------------------------------------------------------------------------------------------------
 
-    def weight_copy(self, rows: Sequence[Row], read: Callable[[], Sequence[Tensor]], is_exact: bool = False) -> WeightCopy:
-        """Returns a new block. ``read`` returns this process's shards, and ``is_exact`` overrides the setting of bits."""
-        return WeightCopy(self.hosts, rows, read, None if is_exact else self.of_weights, self.plan)
+    def weight_copy(
+        self, rows: Sequence[RowOfShards], read: Callable[[], Sequence[Tensor]], is_exact: bool = False
+    ) -> WeightCopy:
+        """Returns a new copy. ``read`` returns this process's shards, and ``is_exact`` overrides the setting of bits."""
+        return WeightCopy(self.hosts, rows, read, None if is_exact else self.weight_compressor, self.plan)
 
     def check(self, copies: Iterable[WeightCopy]) -> None:
         """Lets all processes agree on the shards that have changed in any. It waits for a GPU, once for all ``copies``."""
@@ -188,26 +193,26 @@ class FullShard:
             return
         flags = [weights.find_writes() for weights in copied]
         written = torch.cat([each.to(flags[0].device) for each in flags]).cpu().split([len(each) for each in flags])
-        wishes = [weights.wishes(each.tolist()) for weights, each in zip(copied, written, strict=True)]
-        agreed = self.hosts.largest(torch.tensor([wish for each in wishes for wish in each], dtype=torch.uint8, device="cpu"))
-        for weights, each in zip(copied, agreed.split([len(each) for each in wishes]), strict=True):
+        needs = [weights.needs(each.tolist()) for weights, each in zip(copied, written, strict=True)]
+        agreed = self.hosts.largest(torch.tensor([need for each in needs for need in each], dtype=torch.uint8, device="cpu"))
+        for weights, each in zip(copied, agreed.split([len(each) for each in needs]), strict=True):
             weights.agree(each.tolist())
         self._warn_of_forced_transfers(copied)
 
     def _warn_of_forced_transfers(self, copies: Sequence[WeightCopy]) -> None:
         forced = [each for each in copies if each.num_changes >= CHANGES_TO_NOTICE and 2 * each.num_forced > each.num_changes]
         row_bytes = sum(each.forced_bytes / each.num_changes for each in forced)
-        if FORCED in self._told or row_bytes < max(1, NOTICEABLE_SHARE * sum(weights.nbytes for weights in copies)):
+        if FORCED in self._logged or row_bytes < max(1, NOTICEABLE_SHARE * sum(weights.nbytes for weights in copies)):
             return
-        self._told.add(FORCED)
-        assert self.of_weights is not None
+        self._logged.add(FORCED)
+        assert self.weight_compressor is not None
         from_a_host = row_bytes * self.hosts.per_host * (self.hosts.num_hosts - 1)
-        usual = from_a_host * self.of_weights.bits / (8 * forced[0].shards[0].dtype.itemsize)
+        usual = from_a_host * self.weight_compressor.bits / (8 * forced[0].shards[0].dtype.itemsize)
         if logs_for_host(self.world):
             logger.warning(FORCED.format(forced=readable_bytes(round(from_a_host)), usual=readable_bytes(round(usual))))
 
     def refresh(self, weights: WeightCopy, own: Callable[[], Tensor]) -> Tensor:
-        """Returns the block's copy ``[H, nbytes]``, up to date as of the last :meth:`check`. ``own`` returns this row's bytes."""
+        """Returns the copy's bytes ``[H, nbytes]``, up to date as of the last :meth:`check`. ``own`` returns this row's bytes."""
         weights.allocate(self.world.device, watches=self.keeps_a_copy)
         if weights.is_stale:
             self.hosts.across.run(partial(weights.refresh, own()))
@@ -234,7 +239,7 @@ class FullShard:
 
     @property
     def keeps_errors(self) -> bool:
-        return not isinstance(self._of_gradients.feedback, NoFeedback)
+        return not isinstance(self._gradient_config.feedback, NoFeedback)
 
     def state(self) -> dict[str, Tensor]:
         """Returns this process's error feedback, by names that match only among the same processes. The copy is never saved."""
@@ -246,10 +251,10 @@ class FullShard:
     def restore(self, saved: Mapping[str, Tensor]) -> None:
         """Restores :meth:`state`. Without a state for these processes, error feedback begins anew."""
         self._gradients.clear()
-        self._holding.clear()
+        self._deferring.clear()
         self._restored = {name: state.to("cpu", copy=True) for name, state in saved.items() if name.endswith(self._process)}
         if len(self._restored) < len(saved):
-            self.tell_once("note: the processes have changed since the checkpoint, so error feedback begins anew")
+            self.log_once("note: the processes have changed since the checkpoint, so error feedback begins anew")
 
     @property
     def _process(self) -> str:
@@ -265,7 +270,7 @@ class FullShard:
         if {name: state.shape for name, state in saved.items()} == {name: state.shape for name, state in live.items()}:
             copy_each_(list(live.values()), [saved[name] for name in live])
         elif saved:
-            self.tell_once("note: the checkpoint's error feedback is of another strategy or model, so it begins anew")
+            self.log_once("note: the checkpoint's error feedback is of another strategy or model, so it begins anew")
 
     def description(self, copy_bytes: int) -> str:
         """Says what travels between the hosts, and what a process needs for its part of the copy."""
@@ -279,21 +284,21 @@ class FullShard:
     def how_gradients_travel(self) -> str:
         """Begins with the number of processes."""
         hosts = self.hosts
-        how = f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._of_gradients.compressor)
+        how = f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._gradient_config.compressor)
         if self.keeps_errors:
-            how += f" with error feedback ({self._of_gradients.feedback.name})"
+            how += f" with error feedback ({self._gradient_config.feedback.name})"
         kind = "hosts" if self.world.hosts.are_several and self.world.hosts.workers_here == hosts.per_host else "groups"
         return f"{self.world.size} processes in {hosts.num_hosts} {kind}. Between those, gradients travel {how}"
 
     @property
     def how_weights_travel(self) -> str:
-        how = "exactly" if self.of_weights is None else f"as differences {_in_bits(self.of_weights)}"
+        how = "exactly" if self.weight_compressor is None else f"as differences {_in_bits(self.weight_compressor)}"
         return f"weights travel once in a step, {how}"
 
-    def tell_once(self, text: str) -> None:
-        if text not in self._told and logs_for_host(self.world):
+    def log_once(self, text: str) -> None:
+        if text not in self._logged and logs_for_host(self.world):
             logger.info("%s", text)
-        self._told.add(text)
+        self._logged.add(text)
 
 
 def compressor_of_weights(config: InGroupsConfig) -> RowColumnInTiles | None:

@@ -1,4 +1,4 @@
-"""Brings the gradients of a full shard to their owners. Each host adds its own first, and compresses each sum once.
+"""Sends each shard's gradient to the process that has the shard. Each host adds its own first, and compresses each sum once.
 
 A host's sum for its own processes is not compressed at all. Error feedback is that of ``CompressedMean``, in which each of the
 other hosts counts as one worker: this process keeps a local state for every row that it sends, and the shared state of the rows
@@ -14,11 +14,11 @@ from torch import Tensor
 
 from disttrain.compression.compact_error import CODE, CompactEF14
 from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.reducers import Delivery, Gather
+from disttrain.compression.reducers import Gather, ReduceResult
 from disttrain.compression.row_column import on_gpu
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Message, Planner, Range, Row
+from disttrain.strategies.full_shard.messages import Message, Planner, RowOfShards, ShardRange
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.weighing import rank_ordered_mean
 
@@ -31,20 +31,20 @@ class _OtherHosts(StackedWorld):
         self._hosts = hosts
 
     def _gather(self, x: Tensor) -> Tensor:
-        return self._hosts.to_owners(x)[None]
+        return self._hosts.all_to_all(x)[None]
 
     def _mean(self, x: Tensor) -> Tensor:
-        return rank_ordered_mean(self._hosts.to_owners(x))[None]
+        return rank_ordered_mean(self._hosts.all_to_all(x))[None]
 
 
-class _MeanAtTheOwner(CompressedMean):
+class _MeanOverHosts(CompressedMean):
     """Keeps new states only if all hosts do. A sender sees other payloads than its receivers, and their states must match."""
 
     def __init__(self, config: CompressedMeanConfig, hosts: HostGroups) -> None:
         super().__init__(config)
         self._hosts = hosts
 
-    def _is_kept(self, received: Delivery) -> Tensor | None:
+    def _is_kept(self, received: ReduceResult) -> Tensor | None:
         is_kept = super()._is_kept(received)
         if is_kept is None:
             return None
@@ -55,33 +55,33 @@ class GradientBucket:
     """The gradients of parameters that a library reduces together. All processes must make the same calls.
 
     Args:
-        rows: the shards of each process that ``hosts.owners`` lists.
+        rows: the shards of each process that ``hosts.peer_ranks`` lists.
         like: gives the gradients' dtype and device.
     """
 
     def __init__(
-        self, hosts: HostGroups, rows: Sequence[Row], config: CompressedMeanConfig, plan: Planner, like: Tensor, seed: int
+        self, hosts: HostGroups, rows: Sequence[RowOfShards], config: CompressedMeanConfig, plan: Planner, like: Tensor, seed: int
     ) -> None:
         self._hosts = hosts
         self.shards = rows[hosts.host]
         self._warmup_steps: int = getattr(config, "warmup_steps", 0)
         self._columns = dict(zip((shard.name for shard in self.shards), _slices_of(self.shards), strict=True))
         self._numel = sum(shard.numel for shard in self.shards)
-        ranges = tuple(tuple(Range.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
+        ranges = tuple(tuple(ShardRange.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
         self._messages = plan(ranges, config.compressor)
         self._params = _params_of(self._messages)
         params = tuple(param for message in self._params for param in message)
-        self._mean = _MeanAtTheOwner(config, hosts)
-        seed += zlib.crc32(f"{self.shards[0].name} from {hosts.owners[hosts.host]}".encode())
+        self._mean = _MeanOverHosts(config, hosts)
+        seed += zlib.crc32(f"{self.shards[0].name} from {hosts.peer_ranks[hosts.host]}".encode())
         layout = Layout(params, sum(param.numel for param in params))
         self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=Gather(config.compressor))
         self._prepare_kernels(like)
-        self._held: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
-        self._held_names: set[str] = set()
+        self._deferred: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
+        self._deferred_names: set[str] = set()
 
     def _prepare_kernels(self, like: Tensor) -> None:
         rule = self._mean.feedback
-        geometries = [geometry for message in self._messages for bundle in message for geometry in bundle.geometries]
+        geometries = [geometry for message in self._messages for stack in message for geometry in stack.geometries]
         if isinstance(rule, CompactEF14):
             geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
         on_gpu.prepare(like.device, geometries, like.dtype, rule.local if rule.recurrence is not None else ())
@@ -95,8 +95,8 @@ class GradientBucket:
         return mean.shared | mean.local
 
     @property
-    def holds_sums(self) -> bool:
-        return self._held is not None
+    def has_deferred_sums(self) -> bool:
+        return self._deferred is not None
 
     def add_received_(self, own: Tensor, others: Tensor, loss_scale: Tensor | float | None) -> None:
         """Sends this host's sums ``others [H - 1, n]``, which it may overwrite, and adds the other hosts' to ``own [n]``."""
@@ -104,65 +104,65 @@ class GradientBucket:
         mean = self._mean
         is_compressed = int(mean.exchanges) >= self._warmup_steps
         for message, params in zip(self._messages, self._params, strict=True):
-            vectors = [bundle.read(others, hosts.other_hosts).to(mean.dtype) for bundle in message]
+            vectors = [stack.read(others, hosts.other_hosts).to(mean.dtype) for stack in message]
             if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
                 torch._foreach_div_(vectors, loss_scale)
             if is_compressed:
                 means = mean.exchange_update(mean.world, params, vectors, overwrites=True).vectors
             else:
                 means = mean.exchange_plainly(mean.world, params, vectors).vectors
-            for bundle, received in zip(message, means, strict=True):
+            for stack, received in zip(message, means, strict=True):
                 if loss_scale is not None and not mean.is_stateless:
                     received = received * loss_scale
-                total = bundle.read(own[None], [hosts.host]).add(received, alpha=hosts.num_hosts - 1)
-                bundle.write(own[None], [hosts.host], total)
+                total = stack.read(own[None], [hosts.host]).add(received, alpha=hosts.num_hosts - 1)
+                stack.write(own[None], [hosts.host], total)
         mean.advance()
 
     # --- sums that wait for the step's last pass -----------------------------------------------------------------------
 
-    def hold(self, others: Tensor, names: Sequence[str]) -> None:
+    def defer(self, others: Tensor, names: Sequence[str]) -> None:
         """Adds to the sums that wait. ``others`` has only the shards with these ``names``."""
-        if self._held is None:
-            self._held = others.new_zeros(len(others), self._numel, dtype=self._mean.dtype)
-        self._held_names.update(names)
+        if self._deferred is None:
+            self._deferred = others.new_zeros(len(others), self._numel, dtype=self._mean.dtype)
+        self._deferred_names.update(names)
         if len(names) == len(self.shards):
-            self._held += others
+            self._deferred += others
             return
-        targets = [self._held[:, self._columns[name]] for name in names]
+        targets = [self._deferred[:, self._columns[name]] for name in names]
         torch._foreach_add_(targets, others.split([target.shape[1] for target in targets], dim=1))
 
-    def send_held(self, loss_scale: Tensor | float | None) -> dict[str, Tensor]:
+    def send_deferred(self, loss_scale: Tensor | float | None) -> dict[str, Tensor]:
         """Sends the sums that wait, and returns those of the other hosts, by the name of each shard that had any."""
-        assert self._held is not None
-        received = self._held.new_zeros(self._numel)
-        self.add_received_(received, self._held, loss_scale)
-        by_name = {name: received[columns] for name, columns in self._columns.items() if name in self._held_names}
-        self.drop_held()
+        assert self._deferred is not None
+        received = self._deferred.new_zeros(self._numel)
+        self.add_received_(received, self._deferred, loss_scale)
+        by_name = {name: received[columns] for name, columns in self._columns.items() if name in self._deferred_names}
+        self.drop_deferred()
         return by_name
 
-    def drop_held(self) -> None:
-        self._held = None
-        self._held_names = set()
+    def drop_deferred(self) -> None:
+        self._deferred = None
+        self._deferred_names = set()
 
     def has_all(self, shards: Collection[object]) -> bool:
         return set(shards) <= set(self.shards)
 
 
-def _offsets_of(row: Row) -> list[int]:
+def _offsets_of(row: RowOfShards) -> list[int]:
     return list(accumulate((shard.numel for shard in row), initial=0))[:-1]
 
 
-def _slices_of(row: Row) -> list[slice]:
+def _slices_of(row: RowOfShards) -> list[slice]:
     return [slice(offset, offset + shard.numel) for offset, shard in zip(_offsets_of(row), row, strict=True)]
 
 
 def _params_of(messages: Sequence[Message]) -> list[list[ParameterSlice]]:
-    """Presents each bundle to ``CompressedMean`` as a parameter."""
+    """Presents each stack to ``CompressedMean`` as a parameter."""
     params: list[list[ParameterSlice]] = []
     offset = 0
     for message in messages:
         params.append([])
-        for bundle in message:
-            params[-1].append(ParameterSlice(f"bundle at {offset}", bundle.shape, offset))
+        for stack in message:
+            params[-1].append(ParameterSlice(f"stack at {offset}", stack.shape, offset))
             offset += params[-1][-1].numel
     return params

@@ -7,7 +7,7 @@ process with local rank g handles the H rows of the processes with local rank g,
 import torch
 from torch import Tensor
 
-from disttrain.worlds.part_owners import in_groups
+from disttrain.worlds.group_lanes import in_groups
 from disttrain.worlds.torch_world import TorchLane
 from disttrain.worlds.world import World
 
@@ -22,17 +22,17 @@ class HostGroups:
     """
 
     def __init__(self, world: World, per_host: int) -> None:
-        owners = in_groups(world, per_host, num_parts=per_host, in_step=True)
-        [inside] = owners.inside
+        group_lanes = in_groups(world, per_host, num_parts=per_host, in_step=True)
+        [inside] = group_lanes.inside
         assert isinstance(inside, TorchLane)
         self.inside = inside
-        [self.across] = owners.across.values()
+        [self.across] = group_lanes.across.values()
         self.per_host = per_host
         self.num_hosts = world.size // per_host
         self.host, self.local_rank = divmod(world.rank, per_host)
 
     @property
-    def owners(self) -> range:
+    def peer_ranks(self) -> range:
         """The ranks of the processes whose rows this process handles."""
         return range(self.local_rank, self.num_hosts * self.per_host, self.per_host)
 
@@ -62,7 +62,7 @@ class HostGroups:
         for of_a_host, row in zip(buffer.split(self.per_host), rows, strict=True):
             self.inside.gather_into_(of_a_host, row)
 
-    def to_owners(self, rows: Tensor) -> Tensor:
+    def all_to_all(self, rows: Tensor) -> Tensor:
         """Sends each other host its row of ``rows [H - 1, b]``, and returns the rows that they have for this process."""
         with_own = torch.cat([rows[: self.host], rows[:1], rows[self.host :]])  # the row for this host is not sent
         return self.without_own(self.across.transpose(with_own[None])[0])

@@ -1,8 +1,8 @@
 """Divides the rows of a full shard into messages for a compressor.
 
-A row has one process's shards of some parameters, one after another. Under FSDP2, all rows have the same shapes. DeepSpeed cuts
-flattened parameters, so its rows differ. The messages of all rows have equal shapes all the same, so that one collective carries
-them, and one call compresses them.
+The library's buffer has a row for each process, with that process's shards of some parameters, one after another. Under FSDP2,
+all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows differ. The messages of all rows have equal shapes
+all the same, so that one collective carries them, and one call compresses them.
 
 The plan follows from the shapes alone. Saved error feedback is laid out by it, so a change to it changes the format of
 checkpoints.
@@ -49,11 +49,11 @@ class Shard(NamedTuple):
         return self.numel * self.dtype.itemsize
 
 
-Row = tuple[Shard, ...]
+RowOfShards = tuple[Shard, ...]
 
 
-class Range(NamedTuple):
-    """The entries of a row that hold a shard. It has no name, so that a model's equal blocks share a plan."""
+class ShardRange(NamedTuple):
+    """The entries of a row that hold a shard. It has no name, so that a model's equal layers share a plan."""
 
     offset: int
     numel: int
@@ -62,16 +62,16 @@ class Range(NamedTuple):
     """The number of entries before the first whole row of the matrix."""
 
     @classmethod
-    def of(cls, shard: Shard, offset: int) -> "Range":
+    def of(cls, shard: Shard, offset: int) -> "ShardRange":
         return cls(offset, shard.numel, shard.shape, min(shard.numel, -shard.start % (columns_of(shard.shape) or 1)))
 
 
-Ranges = tuple[Range, ...]
+ShardRanges = tuple[ShardRange, ...]
 
 
 @dataclass(frozen=True)
-class Bundle:
-    """Entries that are compressed together. Each host's row has a stack of its own for them, all of one shape."""
+class StackPerHost:
+    """One stack for each host's row, all of one shape, so that one call compresses them."""
 
     stacks: tuple[Stack, ...]
 
@@ -81,7 +81,7 @@ class Bundle:
 
     @property
     def geometries(self) -> list[Geometry]:
-        """The layouts of tiles that a GPU's kernels must serve."""
+        """The layouts of tiles that a GPU's kernels must support."""
         return [stack.geometry for stack in self.stacks if isinstance(stack, TileStack)][:1]
 
     def read(self, rows: Tensor, hosts: Sequence[int]) -> Tensor:
@@ -102,19 +102,20 @@ class Bundle:
         return all(self.stacks[host] is self.stacks[hosts[0]] for host in hosts)
 
 
-Message = list[Bundle]
+Message = list[StackPerHost]
 
 
-def plan_messages(rows: tuple[Ranges, ...], compressor: Compressor) -> list[Message]:
+def plan_messages(rows: tuple[ShardRanges, ...], compressor: Compressor) -> list[Message]:
     """Returns the messages for some ranges of each host's row."""
     most = max(1, MOST_ENTRIES // len(rows))
     if isinstance(compressor, RowColumnInTiles):
         return _in_tiles(rows, most, compressor.bits)
-    bundles = [Bundle((stack,) * len(rows)) for stack in _by_parameter(rows, most, isinstance(compressor, Cast | Identity))]
-    return list(in_batches(bundles, lambda bundle: bundle.stacks[0].numel, most // 2))
+    joins = isinstance(compressor, Cast | Identity)
+    per_host = [StackPerHost((stack,) * len(rows)) for stack in _by_parameter(rows, most, joins)]
+    return list(in_batches(per_host, lambda each: each.stacks[0].numel, most // 2))
 
 
-def _by_parameter(rows: Sequence[Ranges], most: int, joins: bool) -> Iterator[Stack]:
+def _by_parameter(rows: Sequence[ShardRanges], most: int, joins: bool) -> Iterator[Stack]:
     """Yields stacks for rows without gaps. Unless it ``joins`` them, no large parameter can drown a small one in its stack."""
     borders = sorted({border for row in rows for each in row for border in (each.offset, each.offset + each.numel)})
     matrices = {(each.offset, each.numel): as_matrix(each.shape)[1] for each in rows[0] if not each.head}
@@ -134,35 +135,35 @@ class _Matrix(NamedTuple):
     size: MatrixSize
 
 
-def _in_tiles(rows: Sequence[Ranges], most: int, bits: int) -> list[Message]:
+def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int) -> list[Message]:
     """Puts the matrices into tiles. What is too small for those travels with the last message, in 16 bits."""
     distinct = list(dict.fromkeys(rows))
     by_message = {row: _matrices_by_message(row, most) for row in distinct}
     small = {row: _small_segments(row) for row in distinct}
     messages: list[Message] = []
     for of_each_row in zip_longest(*by_message.values(), fillvalue=()):
-        tile = tile_shape_for([matrix.size for matrices in of_each_row for matrix in matrices], num_owners=1)
+        tile = tile_shape_for([matrix.size for matrices in of_each_row for matrix in matrices], num_slices=1)
         count = max(tile.count_for([matrix.size for matrix in matrices], 1) for matrices in of_each_row)
         stacks = {}
         for row, matrices in zip(distinct, of_each_row, strict=True):
             stacks[row], ends = _tile_stack(matrices, tile, count, bits)
             small[row] += ends
         if count:
-            messages.append([Bundle(tuple(stacks[row] for row in rows))])
+            messages.append([StackPerHost(tuple(stacks[row] for row in rows))])
     entries = max(sum(segment.numel for segment in segments) for segments in small.values())
     if entries:
         flat = {row: Stack(tuple(segments) or (Segment(ROW, 0, 0),), (entries,)) for row, segments in small.items()}
         last = messages.pop() if messages else []
-        messages.append([*last, Bundle(tuple(flat[row] for row in rows))])
+        messages.append([*last, StackPerHost(tuple(flat[row] for row in rows))])
     return messages
 
 
-def _small_segments(row: Ranges) -> list[Segment]:
+def _small_segments(row: ShardRanges) -> list[Segment]:
     sizes = [each.head if columns_of(each.shape) else each.numel for each in row]
     return [Segment(ROW, each.offset, each.offset + size) for each, size in zip(row, sizes, strict=True) if size]
 
 
-def _matrices_by_message(row: Ranges, most: int) -> list[Sequence[_Matrix]]:
+def _matrices_by_message(row: ShardRanges, most: int) -> list[Sequence[_Matrix]]:
     large = [each for each in row if columns_of(each.shape) and each.numel > each.head]
     params = [ParameterSlice(str(each.offset), (each.numel - each.head,), each.offset + each.head) for each in large]
     columns = {param.name: columns_of(each.shape) for param, each in zip(params, large, strict=True)}
@@ -194,5 +195,5 @@ def _tile_stack(matrices: Sequence[_Matrix], tile: TileShape, count: int, bits: 
     return TileStack(tuple(segments), (count, *tile), tuple(columns), bits), ends
 
 
-Planner = Callable[[tuple[Ranges, ...], Compressor], list[Message]]
+Planner = Callable[[tuple[ShardRanges, ...], Compressor], list[Message]]
 """Does what :func:`plan_messages` does, with a cache."""

@@ -1,6 +1,6 @@
-"""Keeps a host's copy of a block's weights near their owners' shards, and bitwise equal to the other hosts' copies.
+"""Keeps a host's copy of some weights near the true shards, and bitwise equal to the other hosts' copies.
 
-After an optimizer's step, each owner compresses ``shard − copy``. All hosts add the result to their copies, the owner's host too.
+After an optimizer's step, each process compresses ``shard − copy``. All hosts add the result to their copies, its own host too.
 What compression has left out stays in the difference, and is sent after the next step. So there is no other state.
 
 Any other change of a shard is sent exactly, and so is the first state after a save: a resumed run begins with an exact copy too.
@@ -18,7 +18,7 @@ from disttrain.compression.row_column import on_gpu
 from disttrain.core.batching import in_batches
 from disttrain.core.tensors import copy_each_, joined
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Message, Planner, Range, Ranges, Row
+from disttrain.strategies.full_shard.messages import Message, Planner, RowOfShards, ShardRange, ShardRanges
 from disttrain.strategies.full_shard.writes import WriteWatch
 
 CHUNK_BYTES = 2**26
@@ -48,20 +48,20 @@ def send_differences_(
     hosts: HostGroups, copy: Tensor, own: Tensor, messages: Sequence[Message], compressor: Compressor
 ) -> list[Tensor]:
     """Brings ``copy [H, n]`` near each host's ``own [n]``. Returns booleans that say whether the differences were finite."""
-    on_gpu.prepare(copy.device, [each for message in messages for bundle in message for each in bundle.geometries], copy.dtype)
+    on_gpu.prepare(copy.device, [each for message in messages for stack in message for each in stack.geometries], copy.dtype)
     everybody = range(hosts.num_hosts)
     wide = torch.promote_types(copy.dtype, torch.float32)
     are_finite = []
     for message in messages:
-        olds = [bundle.read(copy, everybody).to(wide) for bundle in message]
+        olds = [stack.read(copy, everybody).to(wide) for stack in message]
         payloads = [
-            compressor.for_shape(bundle.shape).encode(bundle.read(own[None], [hosts.host]) - old[hosts.host])
-            for bundle, old in zip(message, olds, strict=True)
+            compressor.for_shape(stack.shape).encode(stack.read(own[None], [hosts.host]) - old[hosts.host])
+            for stack, old in zip(message, olds, strict=True)
         ]
         gathered = hosts.across.gather(joined(payloads))[0].split([payload.shape[1] for payload in payloads], dim=1)
-        for bundle, old, received in zip(message, olds, gathered, strict=True):
-            compressor.for_shape(bundle.shape).add_decoded_(old, received)
-            bundle.write(copy, everybody, old)
+        for stack, old, received in zip(message, olds, gathered, strict=True):
+            compressor.for_shape(stack.shape).add_decoded_(old, received)
+            stack.write(copy, everybody, old)
             are_finite.append(is_finite(received))
     return are_finite
 
@@ -70,8 +70,8 @@ class WeightCopy:
     """This process's part of its host's copy of some parameters, and what it still lacks. All processes must make the same calls.
 
     Args:
-        rows: the shards of each process that ``hosts.owners`` lists, in the dtypes in which passes compute. A shard has the same
-            size in all rows.
+        rows: the shards of each process that ``hosts.peer_ranks`` lists, in the dtypes in which passes compute. A shard has the
+            same size in all rows.
         read: returns this process's own shards as the library stores them, to notice writes.
         compressor: for the differences; None sends every change exactly.
 
@@ -85,7 +85,7 @@ class WeightCopy:
     def __init__(
         self,
         hosts: HostGroups,
-        rows: Sequence[Row],
+        rows: Sequence[RowOfShards],
         read: Callable[[], Sequence[Tensor]],
         compressor: Compressor | None,
         plan: Planner,
@@ -136,14 +136,14 @@ class WeightCopy:
             self._are_finite = []
         return written
 
-    def wishes(self, written: Sequence[bool]) -> list[int]:
+    def needs(self, written: Sequence[bool]) -> list[int]:
         """Returns this process's ``Refresh`` for each shard, and last whether it has saved. :meth:`agree` takes the maxima."""
         stepped = [Refresh.DIFFERENCE if index in self._stepped else Refresh.NONE for index in range(len(self.shards))]
         transfers = [Refresh.EXACT if is_written else usual for is_written, usual in zip(written, stepped, strict=True)]
         return [*transfers, self._was_saved]
 
-    def agree(self, wishes: Sequence[int]) -> None:
-        *transfers, was_saved = wishes
+    def agree(self, needs: Sequence[int]) -> None:
+        *transfers, was_saved = needs
         self._stepped.clear()
         self._was_saved = False
         forced_bytes = 0
@@ -215,7 +215,7 @@ class WeightCopy:
         size = dtype.itemsize
         end = self.nbytes // size * size
         own = own[:end] if own.storage_offset() % size == 0 else own[:end].clone()
-        ranges: list[Ranges] = [tuple(Range.of(row[i], self.offsets[i] // size) for i in indices) for row in self._rows]
+        ranges: list[ShardRanges] = [tuple(ShardRange.of(row[i], self.offsets[i] // size) for i in indices) for row in self._rows]
         messages = self._plan(tuple(ranges), self._compressor)
         copy = self.copy[:, :end].view(dtype)
         self._are_finite += send_differences_(self._hosts, copy, own.view(dtype), messages, self._compressor)

@@ -44,7 +44,7 @@ from disttrain.strategies.topology import (
     check_keeps_mean,
 )
 from disttrain.worlds.bounded_mean import sent_entries
-from disttrain.worlds.messages import PLAIN, Attendance, Header, Vectors
+from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header, Vectors
 from disttrain.worlds.peers import Peers
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes
 from disttrain.worlds.world import InFlight, Lane, World
@@ -127,7 +127,7 @@ class Gossip(InRounds):
     def _describe(self) -> Header:
         """Returns the header of the next message. Only the guards of an elastic run need more than a plain one."""
         if self._peers.common is None:
-            return PLAIN
+            return EMPTY_HEADER
         update, _ = self.context.validity.next_update(0, self._peers.common)
         return Header(update=update)
 

@@ -38,7 +38,7 @@ from disttrain.strategies.needs import Need
 from disttrain.strategies.pending import Pending
 from disttrain.strategies.roles import Cadence, HasStateLayouts, StateLayout
 from disttrain.strategies.topology import Mixing, Topology
-from disttrain.worlds.part_owners import check_division
+from disttrain.worlds.group_lanes import check_division
 from disttrain.worlds.world import World
 
 

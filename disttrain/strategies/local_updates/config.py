@@ -11,7 +11,7 @@ from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.needs import Capability, Need, needs_of_compression
-from disttrain.worlds.part_owners import check_division
+from disttrain.worlds.group_lanes import check_division
 
 
 class Landing(NamedTuple):

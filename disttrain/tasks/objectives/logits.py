@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from disttrain.core.dtensors import reshard, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, reshard
 from disttrain.core.modules import output_layer, training_mode
 from disttrain.tasks.data.base import UNSCORED, PairTask, Task, TokenTask
 
@@ -71,7 +71,7 @@ class LogitSavings:
             return marker.new_empty(0)
 
         unchanged = False
-        finish_forward = _replaced_forward(module, ignoring_errors) if sharded_parts(module) else nullcontext()
+        finish_forward = _replaced_forward(module, ignoring_errors) if fsdp_modules_of(module) else nullcontext()
         with (
             suppress(Exception),
             training_mode(module, False),

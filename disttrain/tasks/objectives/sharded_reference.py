@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.dtensors import reshard, shard_of, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, reshard, shard_of
 from disttrain.core.modules import output_layer, training_mode
 from disttrain.tasks.objectives.logits import Layer, hidden_states
 
@@ -42,7 +42,7 @@ class ShardedReference:
     @property
     def can_copy_output_layer(self) -> bool:
         """Whether the output layer is outside all blocks. FSDP leaves only such parameters unsharded after a forward."""
-        blocks = (part for part in sharded_parts(self._module) if part is not self._module)
+        blocks = (part for part in fsdp_modules_of(self._module) if part is not self._module)
         layer = output_layer(self._module)
         return layer is not None and not any(layer in block.modules() for block in blocks)
 

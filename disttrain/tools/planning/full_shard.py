@@ -15,7 +15,7 @@ from disttrain.strategies.auto.speedup import speedup_of_gradients
 from disttrain.strategies.compressed import QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
 from disttrain.strategies.full_shard.exchange import compression_of_gradients, compressor_of_weights
-from disttrain.strategies.full_shard.messages import MOST_ENTRIES, Range, plan_messages
+from disttrain.strategies.full_shard.messages import MOST_ENTRIES, ShardRange, plan_messages
 from disttrain.tools.planning.choice import Forecast, ForecastInputs, forecast, share_of_gradients
 from disttrain.tools.planning.memory import MemoryEstimate, MemoryItem
 from disttrain.tools.planning.messages import CODING_BYTES
@@ -85,7 +85,7 @@ def _row_bytes(compressor: Compressor, situation: ForecastInputs) -> int:
     shapes = [param.shape or (1,) for param in situation.layout.params]
     sizes = [divided(shape[0], num_hosts * situation.devices) * prod(shape[1:]) for shape in shapes]
     offsets = accumulate(sizes, initial=0)
-    row = tuple(Range(offset, size, shape, head=0) for size, shape, offset in zip(sizes, shapes, offsets, strict=False))
+    row = tuple(ShardRange(offset, size, shape, head=0) for size, shape, offset in zip(sizes, shapes, offsets, strict=False))
     bundles = [bundle for message in plan_messages((row,) * num_hosts, compressor) for bundle in message]
     return sum(compressor.bytes_for(bundle.shape) for bundle in bundles)
 

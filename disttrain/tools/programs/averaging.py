@@ -25,7 +25,7 @@ from disttrain.core.log import logger
 from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import (
@@ -186,9 +186,9 @@ class Averaging(Guest):
         if has_a_plain_hybrid_mesh(module):
             start_replicas_alike(module)
         strategy = hook_into_shards(module, self._config, self._undo)
-        own = count_unattached_bytes(module, self._undo)
-        assert own is not None
-        self._begin(strategy, self._open_account(module, own))
+        baseline = count_unattached_bytes(module, self._undo)
+        assert baseline is not None
+        self._begin(strategy, self._open_account(module, baseline))
 
     def _serve_a_full_shard(self, module: nn.Module) -> None:
         assert isinstance(self._config, InGroupsConfig)
@@ -197,9 +197,9 @@ class Averaging(Guest):
             self._leave_alone(ON_ONE_HOST.format(name=self._config.name))
             return
         route.follow_the_scale(self._loss_scale)
-        self._open_account(module, route.own).follow(route.traffic)
+        self._open_account(module, route.baseline).follow(route.traffic)
         self._announce(route.description, "error feedback" if route.keeps_errors else "")
-        route.serve_other_models()
+        route.include_other_models()
 
     def serve_engine(self, engine: Any) -> None:
         self._promise_closing_lines()
@@ -221,8 +221,8 @@ class Averaging(Guest):
         self._keeps_an_exchange = True
         _tell(text)
 
-    def _open_account(self, model: nn.Module, own: OwnExchange) -> ModelAccount:
-        account = self._models[model] = ModelAccount(own)
+    def _open_account(self, model: nn.Module, baseline: BaselineTraffic) -> ModelAccount:
+        account = self._models[model] = ModelAccount(baseline)
         self._accounts.append(account)
         finalize(model, account.close).atexit = False
         return account
@@ -287,7 +287,7 @@ class Averaging(Guest):
             if self._has_exchanged:
                 return ""
             accounts = list(self._models.values())
-        if any(account is not None and account.own.cast_bytes for account in accounts):
+        if any(account is not None and account.baseline.cast_bytes for account in accounts):
             return ""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return ONE_PROCESS
@@ -297,7 +297,7 @@ class Averaging(Guest):
 
     @property
     def _has_exchanged(self) -> bool:
-        return any(account.own.cast_bytes for account in self._accounts)
+        return any(account.baseline.cast_bytes for account in self._accounts)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -312,7 +312,7 @@ class Averaging(Guest):
         if self._of_engines is not None:
             self._of_engines.log_the_gain()
         if self._has_exchanged:
-            accounts = [account for account in self._accounts if account.own.cast_bytes]
+            accounts = [account for account in self._accounts if account.baseline.cast_bytes]
             for line in closing_lines(self._config.name, accounts, self._steps.traffic, self._clock):
                 _tell(line)
         elif not (self._keeps_an_exchange or _has_failed()) and _speaks():

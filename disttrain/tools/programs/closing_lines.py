@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from disttrain.core.formatting import readable_seconds
-from disttrain.driver.gain import ExchangeTimes, OwnExchange, advice_entries, gain_entries
+from disttrain.driver.gain import BaselineTraffic, ExchangeTimes, advice_entries, gain_entries
 from disttrain.driver.summary import network_lines
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.traffic import Traffic
 
 
@@ -26,11 +26,11 @@ class ModelAccount:
     """The counters of one model from its first pass on. They outlive the model, which a search replaces many times.
 
     Attributes:
-        own: what the program would have sent for the model.
+        baseline: what the program would have sent for the model.
     """
 
-    def __init__(self, own: OwnExchange) -> None:
-        self.own = own
+    def __init__(self, baseline: BaselineTraffic) -> None:
+        self.baseline = baseline
         self.spans_hosts = False
         self._traffic: Traffic | None = None
         self._totals = Totals()
@@ -50,7 +50,7 @@ class ModelAccount:
         traffic = self._traffic
         if traffic is not None:
             traffic.count_stalls()
-            waits = (traffic.exposed_seconds, traffic.coding_seconds, traffic.coding.sending_seconds())
+            waits = (traffic.exposed_seconds, traffic.coding_seconds, traffic.compression.sending_seconds())
             self._totals = Totals(traffic.wire_bytes, traffic.host_bytes, *waits)
         return self._totals
 
@@ -84,7 +84,7 @@ class LoopClock:
 def closing_lines(strategy: str, accounts: Sequence[ModelAccount], optimizers: Traffic, clock: LoopClock) -> list[str]:
     """Returns the lines for models that have exchanged gradients. ``optimizers`` has what these have sent by themselves."""
     totals = Totals(*map(sum, zip(*(account.totals() for account in accounts), strict=True)))  # type: ignore[arg-type]
-    own = _sum_of([account.own for account in accounts])
+    baseline = _sum_of([account.baseline for account in accounts])
     spans_hosts = any(account.spans_hosts for account in accounts)
     summary = {
         "seconds": clock.seconds,
@@ -95,14 +95,14 @@ def closing_lines(strategy: str, accounts: Sequence[ModelAccount], optimizers: T
     }
     coding_seconds = totals.coding_seconds - compiling.seconds
     times = ExchangeTimes(clock.passes // len(accounts), clock.seconds, coding_seconds, totals.sending_seconds)
-    summary |= gain_entries(own, optimizers.wire_bytes)
-    summary |= advice_entries(strategy, totals.host_bytes if spans_hosts else totals.wire_bytes, own, times)
+    summary |= gain_entries(baseline, optimizers.wire_bytes)
+    summary |= advice_entries(strategy, totals.host_bytes if spans_hosts else totals.wire_bytes, baseline, times)
     return [f"trained          for {readable_seconds(clock.seconds)} with {strategy}", *network_lines(summary)]
 
 
-def _sum_of(exchanges: Sequence[OwnExchange]) -> OwnExchange:
+def _sum_of(exchanges: Sequence[BaselineTraffic]) -> BaselineTraffic:
     names = {each.name for each in exchanges}
-    return OwnExchange(
+    return BaselineTraffic(
         name=names.pop() if len(names) == 1 else "the program",
         is_estimate=any(each.is_estimate for each in exchanges),
         num_bytes=sum(each.num_bytes for each in exchanges),

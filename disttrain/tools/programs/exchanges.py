@@ -147,7 +147,7 @@ class SwitchableFSDP(Switchable):
             raise UserError("no block of the model is sharded over several hosts")
         undo.callback(route.close)
         route.follow_the_scale(loss_scale)
-        route.serve_other_models()
+        route.include_other_models()
 
 
 class _UntimedCollectives:

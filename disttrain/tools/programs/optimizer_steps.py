@@ -11,7 +11,7 @@ from torch.compiler import disable as uncompiled
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain.tools.programs.step_clock import StepClock
-from disttrain.worlds.coding_time import Moment
+from disttrain.worlds.compression_time import Moment
 
 MOST_IDLE_STEPS = 64
 MOST_IDLE_SECONDS = 30.0

@@ -5,7 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain.driver.gain import OwnExchange
+from disttrain.driver.gain import BaselineTraffic
 from disttrain.tools.programs.watch import OwnHook
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
@@ -33,7 +33,7 @@ class ReplacedHook:
         self._power_sgd = hook.state if hook is not None and hasattr(hook.state, "matrix_approximation_rank") else None
         self._num_workers = num_workers
         self._passes = 0
-        self.bytes = OwnExchange(self._name, is_estimate=self._power_sgd is not None) if self._name else OwnExchange()
+        self.bytes = BaselineTraffic(self._name, is_estimate=self._power_sgd is not None) if self._name else BaselineTraffic()
 
     def count(self, bucket: Any) -> None:
         buffer = bucket.buffer()

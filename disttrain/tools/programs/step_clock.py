@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from disttrain.core.wrapping import replaced
-from disttrain.worlds.coding_time import Moment, moment_on
+from disttrain.worlds.compression_time import Moment, moment_on
 
 Interval = tuple[Moment, Moment]
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.stepping import followed
@@ -193,17 +193,17 @@ class ModelWatch:
                 self._guest.before_pass(block)
 
     def _outermost_around(self, block: nn.Module) -> nn.Module:
-        around = [each for each in self._waiting if each in self._sharded and block in sharded_parts(each)]
-        return max(around, key=lambda each: len(sharded_parts(each)))
+        around = [each for each in self._waiting if each in self._sharded and block in fsdp_modules_of(each)]
+        return max(around, key=lambda each: len(fsdp_modules_of(each)))
 
     def _begin_sharded(self, module: nn.Module) -> None:
-        self._waiting -= sharded_parts(module)
+        self._waiting -= fsdp_modules_of(module)
         if not _is_trained(module):
             return
         if followed:
             raise UserError(CALLS_US_ITSELF)
         self._guest.serve_sharded(module)
-        self._served |= sharded_parts(module)
+        self._served |= fsdp_modules_of(module)
 
     # --- DeepSpeed ---------------------------------------------------------------------------------------------------
 

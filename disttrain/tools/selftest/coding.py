@@ -8,10 +8,10 @@ from torch import Tensor
 
 from disttrain.compression.base import Recurrence
 from disttrain.compression.row_column import in_torch, on_gpu
-from disttrain.compression.row_column.bands import SPACING
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
 from disttrain.compression.row_column.kernels import STATES
 from disttrain.compression.row_column.launches import DTYPES
+from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.start_check import KernelMismatch, check_kernels
 from disttrain.tools.selftest.problem import Mismatch
 
@@ -56,7 +56,7 @@ def _check_decoding(backend: ModuleType, name: str, device: torch.device) -> Non
 
 def _time_of_a_billion(backend: ModuleType, device: torch.device) -> str:
     """Returns the least time of a few turns of coding and decoding. Reading an entry waits for the GPU."""
-    geometry = TILE._replace(bands=TIMED_TILES[device.type])
+    geometry = TILE._replace(row_blocks=TIMED_TILES[device.type])
     g = _gradients(geometry, device)
     times = []
     for _ in range(TURNS):
@@ -68,10 +68,10 @@ def _time_of_a_billion(backend: ModuleType, device: torch.device) -> str:
 
 
 def _gradients(geometry: Geometry, device: torch.device) -> Tensor:
-    return torch.randn(1, geometry.bands * geometry.band_entries, generator=torch.Generator().manual_seed(0)).to(device)
+    return torch.randn(1, geometry.row_blocks * geometry.row_block_entries, generator=torch.Generator().manual_seed(0)).to(device)
 
 
 def _decoded(backend: ModuleType, payloads: Tensor, geometry: Geometry) -> Tensor:
-    decoded = payloads.new_zeros(geometry.bands * geometry.band_entries, dtype=torch.float32)
+    decoded = payloads.new_zeros(geometry.row_blocks * geometry.row_block_entries, dtype=torch.float32)
     backend.add_decoded_(decoded, payloads, [1.0], geometry)
     return decoded

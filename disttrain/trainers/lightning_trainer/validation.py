@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from disttrain.core.dtensors import shard_of, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, shard_of
 from disttrain.core.wrapping import replaced, wrapped
 from disttrain.trainers.best_checkpoint import conclude
 from disttrain.trainers.hosted import HostedTraining, overwrite, saved_tensors
@@ -91,7 +91,7 @@ class LightningValidation:
             )
             checkpointer.best_model_score = torch.tensor(self._sign * best.score, device="cpu")
             if not has_it:
-                is_whole = not sharded_parts(module)  # after fit(), Lightning loads no sharded checkpoint without an optimizer
+                is_whole = not fsdp_modules_of(module)  # after fit(), Lightning loads no sharded checkpoint without an optimizer
                 self._trainer.save_checkpoint(checkpointer.best_model_path, weights_only=is_whole)
         finally:
             overwrite({name: shard_of(each) for name, each in saved_tensors(module).items()}, last)
@@ -102,5 +102,5 @@ class LightningValidation:
         options = {"weights_only": False} if "weights_only" in inspect.signature(strategy.load_checkpoint).parameters else {}
         with replaced(strategy, "_optimizers", []):  # a strategy that shards loads the module itself, and would load these
             checkpoint = strategy.load_checkpoint(path, **options)
-        if not sharded_parts(self._trainer.lightning_module):
+        if not fsdp_modules_of(self._trainer.lightning_module):
             overwrite(tensors, tensors | checkpoint["state_dict"])

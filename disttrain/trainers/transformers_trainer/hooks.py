@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback
 
-from disttrain.core.dtensors import sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.random import seed_of
@@ -120,7 +120,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
     def _sharding(self) -> AbstractContextManager[None]:
         """Returns the context in which the trainer shards its model. Its mesh stays, unless each host needs a model."""
         trainer, request = self._trainer, self._request
-        if not _exchanges_between_shards(trainer, request) or sharded_parts(trainer.model):
+        if not _exchanges_between_shards(trainer, request) or fsdp_modules_of(trainer.model):
             return nullcontext()
         reason = why_inside_hosts(request.strategy, self._file(Path(self._checkpoint)) if self._checkpoint else None)
         return sharding_inside_hosts(trainer.accelerator, request.strategy, reason) if reason else nullcontext()

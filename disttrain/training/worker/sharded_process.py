@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from disttrain.config import RunConfig
 from disttrain.config.precision import Precision
 from disttrain.core.admission import admit
-from disttrain.core.dtensors import is_sharded, sharded_parts
+from disttrain.core.dtensors import fsdp_modules_of, is_sharded
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
@@ -117,7 +117,7 @@ class ShardedProcess(WorkerProcess):
         config.freeze(module)
         admit(module, will_be_sharded=True)
         start_from_one_model(module, self._shard_group)
-        if not sharded_parts(module):
+        if not fsdp_modules_of(module):
             with users_mistakes():
                 shard(module, self._mesh)
 

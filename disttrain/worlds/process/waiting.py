@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from disttrain.core.log import logger
 from disttrain.worlds import TorchWorld
-from disttrain.worlds.coding_time import compiling
+from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.process.key_value_stores import PrefixStore, default_store
 
 WARN_AFTER_SECONDS = 10.0

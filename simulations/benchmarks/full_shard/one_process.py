@@ -18,7 +18,7 @@ from disttrain.compression.base import ceil_div
 from disttrain.strategies import QuantizedConfig
 from disttrain.strategies.full_shard.exchange import compression_of_gradients, compressor_of_weights
 from disttrain.strategies.full_shard.gradients import GradientBucket
-from disttrain.strategies.full_shard.messages import Range, Shard, plan_messages
+from disttrain.strategies.full_shard.messages import Shard, ShardRange, plan_messages
 from disttrain.strategies.full_shard.weights import send_differences_
 from disttrain.worlds import StackedWorld
 
@@ -26,7 +26,7 @@ HOSTS = 2
 BLOCK_NAME = re.compile(r"\b(blocks|layers)\.\d+")
 AN_OWNER: Any = SimpleNamespace(num_hosts=1, host=0, across=StackedWorld(1))
 """Stands for the ``HostGroups`` of an owner who sends differences."""
-A_RECEIVER: Any = SimpleNamespace(num_hosts=HOSTS, host=0, owners=range(HOSTS), other_hosts=[1], to_owners=lambda rows: rows)
+A_RECEIVER: Any = SimpleNamespace(num_hosts=HOSTS, host=0, owners=range(HOSTS), other_hosts=[1], all_to_all=lambda rows: rows)
 """Stands for those of an owner who gets the other host's gradients."""
 
 
@@ -43,7 +43,7 @@ class Block:
         )
         self._compressor = compressor_of_weights(config)
         if self._compressor is not None:
-            ranges = tuple(map(Range.of, row, accumulate(self._sizes, initial=0)))
+            ranges = tuple(map(ShardRange.of, row, accumulate(self._sizes, initial=0)))
             self._messages = plan_messages((ranges,) * HOSTS, self._compressor)
         self._copy = self._as_rows(weights).bfloat16()
 

@@ -296,7 +296,7 @@ def machine() -> dict[str, Any]:
     lines = Path("/proc/cpuinfo").read_text().splitlines() if Path("/proc/cpuinfo").exists() else []
     processor = next((line.split(":")[1].strip() for line in lines if line.startswith("model name")), platform.processor())
     facts = {"processor": processor, "cores": os.cpu_count(), "python": platform.python_version(), "torch": torch.__version__}
-    return facts | {"threads_a_run": 1, "runs_at_once": AT_ONCE}
+    return facts | {"threads_a_run": 1, "runs_inline": AT_ONCE}
 
 
 def draw(grids: dict[int, Grid], finals: list[Result], picture: Path) -> None:

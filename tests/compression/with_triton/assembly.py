@@ -24,8 +24,8 @@ DTYPES = {1: torch.float32, 2: torch.float16, 3: torch.bfloat16, 4: torch.float3
 
 
 def launch_all(geometry, dtype, senders):
-    g = torch.zeros(senders + geometry.bands * geometry.band_entries, dtype=dtype, device="cuda")[senders:]
-    rows = ScatteredRows([g], torch.arange(geometry.bands * geometry.height).int().cuda(), geometry.columns)
+    g = torch.zeros(senders + geometry.row_blocks * geometry.row_block_entries, dtype=dtype, device="cuda")[senders:]
+    rows = ScatteredRows([g], torch.arange(geometry.row_blocks * geometry.height).int().cuda(), geometry.columns)
     states = {"error": g.float()}
     launches.encode(g, geometry, Recurrence(1, 1), states, states)
     payloads = launches.encode_rows(rows, geometry)

@@ -55,7 +55,7 @@ def plant(monkeypatch, tmp_path):
 
 @pytest.fixture
 def small_doctor(monkeypatch):
-    monkeypatch.setattr(coding, "TILE", SMALL._replace(bands=1))
+    monkeypatch.setattr(coding, "TILE", SMALL._replace(row_blocks=1))
     monkeypatch.setattr(coding, "TIMED_TILES", {"cuda": 1})
 
 
@@ -64,7 +64,7 @@ def test_the_kernels_pass_silently_and_leave_the_generator_alone(caplog):
     before = torch.get_rng_state()
     on_gpu.prepare(CUDA, [geometry], torch.float32, ["estimate"])
     assert not caplog.messages
-    assert on_gpu.serve_rows(geometry, torch.empty(1, device=CUDA))
+    assert on_gpu.supports_rows(geometry, torch.empty(1, device=CUDA))
     assert torch.equal(torch.get_rng_state(), before)
 
 
@@ -74,7 +74,7 @@ def test_a_planted_fault_leaves_the_run_in_plain_torch(plant, caplog, name):
     on_gpu.prepare(CUDA, [SMALL], torch.bfloat16, ["error", "estimate"])
     (warning,) = caplog.messages
     assert FAULTS[name][-1] in warning
-    assert not on_gpu.serve_rows(SMALL, torch.empty(1, device=CUDA))
+    assert not on_gpu.supports_rows(SMALL, torch.empty(1, device=CUDA))
 
 
 def test_doctor_checks_all_bits_and_dtypes_and_times_both_coders(small_doctor):

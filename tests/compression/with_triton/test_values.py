@@ -21,7 +21,7 @@ each_bits = pytest.mark.parametrize("bits", [1, 2, 3, 4])
 
 
 def vectors(geometry, *leading):
-    return gaussian(*leading, geometry.bands * geometry.band_entries).float()
+    return gaussian(*leading, geometry.row_blocks * geometry.row_block_entries).float()
 
 
 def encoded(backend, g, geometry):
@@ -30,7 +30,7 @@ def encoded(backend, g, geometry):
 
 def mean_of(payloads, geometry):
     *leading, senders, _ = payloads.shape
-    mean = torch.zeros(*leading, geometry.bands * geometry.band_entries)
+    mean = torch.zeros(*leading, geometry.row_blocks * geometry.row_block_entries)
     in_torch.add_decoded_(mean, payloads.cpu(), [1 / senders] * senders, geometry)
     return mean
 
@@ -191,5 +191,5 @@ def test_a_strategy_codes_all_tiles_with_the_kernels_and_gets_the_cpus_means(mon
 
     expected = means("cpu")
     monkeypatch.setattr(on_gpu.start_check, "check_kernels", lambda *_: None)
-    monkeypatch.delattr(in_torch, "bands")
+    monkeypatch.delattr(in_torch, "row_blocks")
     assert (means("cuda") - expected).norm() < 0.1 * (gradients[:, 0] - expected).norm()

@@ -22,7 +22,7 @@ def made_equal(world):
     replicas = peers.ReplicaPeers(SimpleNamespace(x=x, world=world, lane=world.lane("deltas")))
     state = {"momentum": x.clone().view(4, -1).T, "step": torch.tensor(world.rank + 7.0)}
     replicas.optimizers = [SimpleNamespace(param_groups=[{"params": ["weight"]}], state={"weight": state})]
-    with patch.object(peers, "PIECE_ENTRIES", PIECE):
+    with patch.object(peers, "CHUNK_ENTRIES", PIECE):
         replicas.broadcast_optimizer_state()
         sent = world.traffic.host_bytes
         replicas.average_weights()

@@ -14,7 +14,7 @@ from disttrain.elastic_runs.worlds.recorded_world import RecordedWorld
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.strategies import RareGossipConfig
 from disttrain.worlds import StackedWorld
-from disttrain.worlds.messages import PLAIN, Header, Update
+from disttrain.worlds.messages import EMPTY_HEADER, Header, Update
 from disttrain.worlds.staged_mean import mean_in_stages
 from tests.hub.store.memory import MemoryBucket, MemoryObjects, MemoryStore
 
@@ -104,7 +104,7 @@ def test_stages_give_the_mean_of_those_that_were_let_in_even_if_one_is_lost_mean
     x[:, 0] = 0.1
     x[[row for row in range(size) if row not in present]] = torch.nan
     world = Losing(size, present, later=[row for row in range(size) if row != present[0]])
-    mean = mean_in_stages(world, x, PLAIN, otherwise=x[:1]).rows
+    mean = mean_in_stages(world, x, EMPTY_HEADER, otherwise=x[:1]).rows
     torch.testing.assert_close(mean[0], x[present].mean(0))
     assert mean[0, 0] == x[present[0], 0]
     assert max(world.downloads) <= 4
@@ -114,4 +114,4 @@ def test_stages_give_the_mean_of_those_that_were_let_in_even_if_one_is_lost_mean
 @pytest.mark.parametrize("size", [1, 6])
 def test_without_a_sound_model_the_merge_gives_the_last_common_one(size):
     last = torch.ones(1, 3)
-    assert torch.equal(mean_in_stages(Losing(size, [], []), torch.full((size, 3), torch.nan), PLAIN, last).rows, last)
+    assert torch.equal(mean_in_stages(Losing(size, [], []), torch.full((size, 3), torch.nan), EMPTY_HEADER, last).rows, last)

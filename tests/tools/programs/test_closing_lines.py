@@ -12,10 +12,10 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
-from disttrain.driver.gain import ExchangeTimes, OwnExchange, advice_entries
+from disttrain.driver.gain import BaselineTraffic, ExchangeTimes, advice_entries
 from disttrain.driver.summary import network_lines
 from disttrain.trainers.sharded_trainers import mesh_inside_hosts
-from disttrain.worlds.coding_time import KIND, CodingTime
+from disttrain.worlds.compression_time import KIND, CompressionTime
 from disttrain.worlds.process.sharding import hybrid_mesh
 from tests.sockets import bytes_sent, bytes_sent_at_the_end
 from tests.tools.programs.attached import under_attach
@@ -144,21 +144,21 @@ def test_a_call_of_attach_has_the_same_baseline(launched, habit):
 def test_a_better_setting_is_named_only_if_coding_has_cost_more_than_it_saved(
     strategy, own_bytes, coding_seconds, sending_seconds, advised
 ):
-    own = OwnExchange(num_bytes=own_bytes, cast_bytes=400)
+    baseline = BaselineTraffic(num_bytes=own_bytes, cast_bytes=400)
     sent = 400 if strategy == "ddp_cast" else 100
     times = ExchangeTimes(50, 100.0, coding_seconds, sending_seconds)
-    entries = advice_entries(strategy, sent, own, times)
+    entries = advice_entries(strategy, sent, baseline, times)
     summary = {"wire_bytes": sent, "ddp_wire_bytes": own_bytes, "exposed_seconds": 50.0, "seconds": 100.0} | entries
     advice = [line for line in network_lines(summary) if line.startswith("advice")]
     assert [line.rpartition("strategy.name=")[2] for line in advice] == ([advised] if advised else [])
     assert all(f"compressing took {coding_seconds:.1f} s, and saved an estimated" in line for line in advice)
-    assert not advice_entries(strategy, sent, own, times._replace(steps=3))
+    assert not advice_entries(strategy, sent, baseline, times._replace(steps=3))
 
 
 def test_the_links_time_leaves_out_the_waits_for_a_late_worker(monkeypatch):
     now = 0.0
-    monkeypatch.setattr("disttrain.worlds.coding_time.moment_on", lambda device: now)
-    coding = CodingTime()
+    monkeypatch.setattr("disttrain.worlds.compression_time.moment_on", lambda device: now)
+    coding = CompressionTime()
     for size, seconds in [(1000, 1.0), (10, 0.25), (1000, 30.0), (10, 0.25)] * 5:
         with coding.message(CPU) as interval:
             interval[KIND] = size

@@ -141,7 +141,7 @@ class _Compiling:
 compiling = _Compiling()
 
 
-class CodingTime:
+class CompressionTime:
     """Remembers when a worker's lanes have run jobs, and when their messages were under way."""
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
-"""The mathematics of ``row_column``, as functions of bands ``[count, height, columns]``.
+"""The mathematics of ``row_column``, as functions of row blocks ``[count, height, columns]``.
 
-The rows of a band (`geometry.py`) share their column scales. ``count`` is the number of bands, and a row's *centre* is the point
-among its integers that stands for zero. `compressor.py` explains the method, `geometry.py` the payload, and `in_torch.py` is the
-caller.
+The rows of a row block (`geometry.py`) share their column scales. ``count`` is the number of row blocks, and a row's *centre* is
+the point among its integers that stands for zero. `compressor.py` explains the method, `geometry.py` the payload, and
+`in_torch.py` is the caller.
 
 The functions have no branch on a tensor's values, so the host never waits for a GPU.
 
@@ -10,8 +10,8 @@ An entry decodes to *level* · row scale, and its level is (integer − centre) 
 significant bits each, and a row's scale has 8. So a level is exact in bfloat16, and an entry in float32. Every host therefore
 decodes to the same bits, however it orders or fuses the products.
 
-A GPU's time goes into reading and writing whole bands. So temporaries are overwritten in place, and have the ``dtype`` that the
-caller chooses. bfloat16 moves a few entries that lie near a border to the other level. With any ``dtype``, error feedback
+A GPU's time goes into reading and writing whole row blocks. So temporaries are overwritten in place, and have the ``dtype`` that
+the caller chooses. bfloat16 moves a few entries that lie near a border to the other level. With any ``dtype``, error feedback
 subtracts exactly what the payload decodes to.
 """
 
@@ -33,7 +33,7 @@ three bits of mantissa, and exponents from 2⁻²⁶ on. The byte 0 stands for a
 
 
 def encode(x: Tensor, bits: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Codes float32 bands. Returns their bytes ``[count, band_bytes]``, the rows' norms, the levels, and the rows' scales."""
+    """Encodes float32 row blocks. Returns bytes ``[count, row_block_bytes]``, row norms, levels and row scales."""
     # Normalize the rows, and take the columns' norms as their scales. Rows of about zero are divided by infinity.
     row_norms = _norms(x, dim=-1)
     normalized = torch.div(x, F.threshold(row_norms, LEAST_NORM, torch.inf), out=torch.empty_like(x, dtype=dtype))
@@ -73,7 +73,7 @@ def encode_with_feedback(
     new_error: Tensor | None = None,
     new_estimate: Tensor | None = None,
 ) -> tuple[Tensor, Tensor, Tensor | None, Tensor | None]:
-    """Codes what a ``rule`` sends for gradients. Returns the bytes, the rows' norms, and the two new states.
+    """Encodes what a ``rule`` sends for gradients. Returns the bytes, the rows' norms, and the two new states.
 
     A state is None if the rule lacks it. ``Recurrence`` has the formulas. ``new_error`` and ``new_estimate`` are like torch's
     ``out``. They may be the old states.
@@ -93,7 +93,7 @@ def encode_with_feedback(
 
 
 def decode(payload: Tensor, height: int, columns: int, bits: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Returns the levels of bands ``[count, band_bytes]``, and their rows' scales in bfloat16. Entries are their products."""
+    """Returns the levels of row blocks ``[count, row_block_bytes]``, and the rows' bfloat16 scales, which multiply them."""
     low = payload[:, :height, None]
     high = payload[:, height : 2 * height, None]
     row_scales = torch.cat([low, high], dim=-1).view(torch.bfloat16)

@@ -1,4 +1,4 @@
-"""The lanes on which each process of a host exchanges its own part of a vector with that part's owners on the other hosts.
+"""The lanes on which each process of a host exchanges its own part of a vector with the same local rank on the other hosts.
 
     inside   [0, 1] [2, 3] [4, 5]     fast links inside a group of workers, usually those of a host
     across   [0, 2, 4] [1, 3, 5]      slow links between the processes at the same local rank in their groups
@@ -21,14 +21,14 @@ from disttrain.worlds.world import Lane, World
 ByLocalRank = Mapping[int, Tensor]
 
 
-class PartOwners:
-    """Groups of processes, each of which owns one part. A real process has one local rank in its group, and a simulation has all.
+class GroupLanes:
+    """The lanes inside groups and across them. A real process has one local rank in its group, and a simulation has all.
 
     The methods block, so call them in a job of another lane. All processes must make the same calls.
 
     Attributes:
         size: the number of processes in a group.
-        number: the number of groups.
+        num_groups: the number of groups.
         num_parts: the number of parts into which a process cuts its gradients: ``size``, or 1 if FSDP has cut them already.
         inside: for each group in this process, the lane of its members. It is empty if every worker sends alone.
         across: for each local rank in this process, the lane to the other groups.
@@ -38,7 +38,7 @@ class PartOwners:
         self.inside = [lane for lane in inside if len(lane.rows)]
         self.across = {local_rank: lane for local_rank, lane in enumerate(across) if len(lane.rows)}
         self.size = inside[0].size if inside else 1
-        self.number = across[0].size
+        self.num_groups = across[0].size
         self.num_parts = num_parts
 
     def scatter_mean(self, tensors: Sequence[Tensor]) -> Mapping[int, Sequence[Tensor]]:
@@ -62,7 +62,7 @@ class PartOwners:
         gathered = self._gather_inside({local_rank: joined(own) for local_rank, own in results.items()})
         return gathered.split([tensor.shape[-1] for tensor in first], dim=-1)
 
-    def holds_for_all(self, flags: ByLocalRank) -> Tensor:
+    def all_true(self, flags: ByLocalRank) -> Tensor:
         """Returns whether a boolean is true at all local ranks. The result is a tensor, which avoids a GPU sync."""
         return self._gather_inside({local_rank: flag.view(1, 1) for local_rank, flag in flags.items()}).all()
 
@@ -72,7 +72,7 @@ class PartOwners:
         return self.inside[0].gather(torch.cat([first, *others]) if others else first)
 
 
-def owners_in(world: World, group_size: int) -> PartOwners | None:
+def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
     """Creates the lanes for a world's sharded hosts, or for its groups of ``group_size`` consecutive workers.
 
     Returns None if every worker sends its whole gradient. All processes must call it.
@@ -80,7 +80,7 @@ def owners_in(world: World, group_size: int) -> PartOwners | None:
     if not world.part.has_all_rows:  # FSDP has made the parts already
         inside = world.lane_inside("steps inside")
         across = world.lane("steps across", in_step=True)
-        return PartOwners([inside], [across], num_parts=1)
+        return GroupLanes([inside], [across], num_parts=1)
     if group_size == 1:
         return None
     return in_groups(world, group_size, num_parts=group_size, in_step=True)
@@ -91,17 +91,17 @@ def sends_directly(world: World) -> bool:
     return not world.elastic and not world.part.is_joined and world.shard_group.size == 1
 
 
-def lone_owners(world: World) -> PartOwners:
+def lanes_without_groups(world: World) -> GroupLanes:
     """Creates the lane for workers without groups, each of which sends its whole gradient."""
-    return PartOwners([], [world.lane("steps across", in_step=True)], num_parts=1)
+    return GroupLanes([], [world.lane("steps across", in_step=True)], num_parts=1)
 
 
-def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> PartOwners:
+def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> GroupLanes:
     """Creates the lanes of groups of consecutive workers. ``in_step``: whether groups exchange in every step, or in rounds."""
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)
     across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)
-    return PartOwners(inside, across, num_parts)
+    return GroupLanes(inside, across, num_parts)
 
 
 def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
