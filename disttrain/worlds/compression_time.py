@@ -161,7 +161,7 @@ class CompressionTime:
         return self._message_times.total()
 
     def within(self, start: Moment, seconds: float) -> float:
-        """Returns the coding time in a wait of ``seconds`` from ``start``.
+        """Returns the time of compressing in a wait of ``seconds`` from ``start``.
 
         Pass the waits one at a time and in their order, because each call forgets the intervals before its ``start``.
         """

@@ -353,7 +353,7 @@ class PeersLane(ShardedLane):
 
         @wraps(exchange)
         def job() -> Result:
-            own = Traffic(coding=self.traffic.compression)  # fresh counters, for this process and this exchange alone
+            own = Traffic(compression=self.traffic.compression)  # fresh counters, for this process and this exchange alone
             self._peers.traffic = own
             result = exchange(self._peers, *vectors)
             self._count(own)
