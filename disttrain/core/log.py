@@ -63,6 +63,20 @@ class _CallbackHandler(logging.Handler):
             keep(_format_line(record, self))
 
 
+class WithoutRepeats(logging.Filter):
+    """Lets each text pass only once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._seen: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        text = record.getMessage()
+        is_new = text not in self._seen
+        self._seen.add(text)
+        return is_new
+
+
 def _is_shown(record: logging.LogRecord, *streams: TextIO) -> bool:
     """Whether the program's own logging writes the message to one of these streams."""
     if not logger.propagate:

@@ -24,7 +24,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError, ending_with_the_message
-from disttrain.core.log import logger
+from disttrain.core.log import WithoutRepeats, logger
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook, wrap
 from disttrain.driver.ddp.switches import own_hook_of
@@ -202,6 +202,7 @@ class ProgramTrial(Guest):
             self._results["setting"] = setting_of(self._world, self._trained_models())
             if os.environ.get("LOCAL_RANK", "0") == "0":
                 logger.info("timing %d steps, in which %d exchanges take turns", ALL_STEPS, len(self._names()))
+            logger.addFilter(WithoutRepeats())  # each turn builds its exchange anew, which would give its notes again
             self._switch()
 
     def _trained_models(self) -> list[Switchable]:

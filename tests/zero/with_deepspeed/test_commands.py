@@ -127,4 +127,5 @@ def test_profile_times_all_exchanges(kind, stage, passes):
         assert findings["setting"]["trained_parameters"] > 30_000
         assert not findings["sending_optimizers"]
         assert not findings["cut_short"]
+        assert errors.count("the loop accumulates gradients") == (stage == 3), "one note serves all turns"
     assert not Path("out/latest").exists()
