@@ -26,7 +26,7 @@ HOSTS = 2
 BLOCK_NAME = re.compile(r"\b(blocks|layers)\.\d+")
 AN_OWNER: Any = SimpleNamespace(num_hosts=1, host=0, across=StackedWorld(1))
 """Stands for the ``HostGroups`` of an owner who sends differences."""
-A_RECEIVER: Any = SimpleNamespace(num_hosts=HOSTS, host=0, owners=range(HOSTS), other_hosts=[1], all_to_all=lambda rows: rows)
+A_RECEIVER: Any = SimpleNamespace(num_hosts=HOSTS, host=0, peer_ranks=range(HOSTS), other_hosts=[1], all_to_all=lambda rows: rows)
 """Stands for those of an owner who gets the other host's gradients."""
 
 
