@@ -94,7 +94,7 @@ def test_the_end_has_plain_words():
 
 def test_the_end_tells_coding_apart_from_waiting_for_the_network():
     lines = summary_lines(SUMMARY | {"coding_seconds": 0.06 * SUMMARY["seconds"]}, "token")
-    assert "waiting          2.5% of the time for the network, and 6.0% for this worker's own compressing" in lines
+    assert "waiting          2.5% of the time for the network, and 6.0% for compressing" in lines
 
 
 class Screen(io.StringIO):

@@ -105,7 +105,7 @@ def test_both_figures_are_those_of_the_kernel(launched, habit, baseline):
         assert in_bytes(found[2]) == pytest.approx(plain, rel=0.04)
         assert ("the optimizer    has sent" in said) == (habit == "ZeRO")
         assert "of the time for the network" in said
-        assert "for this worker's own compressing" in said
+        assert "for compressing" in said
 
 
 def by_a_call(habit):
