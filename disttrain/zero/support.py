@@ -14,6 +14,9 @@ from disttrain.strategies.every_step import keeps_a_full_shard
 OLDEST = "0.18.4"
 NEWEST = "0.20.4"
 """The versions that the tests run."""
+ACCUMULATES_WITH_OFFLOADING = "0.19.0"
+"""Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request 7967).
+The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch."""
 PAGE = "docs/deepspeed.md#what-is-refused"
 
 SERVED_SETTINGS = {
@@ -73,10 +76,14 @@ def library() -> str:
     return f"DeepSpeed {deepspeed.__version__}"
 
 
-def is_a_known_version() -> bool:
+def installed_version() -> TorchVersion:
     import deepspeed
 
-    return bool(OLDEST <= TorchVersion(deepspeed.__version__.partition("+")[0]) <= NEWEST)
+    return TorchVersion(deepspeed.__version__.partition("+")[0])
+
+
+def is_a_known_version() -> bool:
+    return bool(OLDEST <= installed_version() <= NEWEST)
 
 
 def trains(engine: Any) -> bool:
@@ -152,6 +159,9 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
     model_dtype, accumulation_dtype = engine.get_data_types()
     if engine.zero_optimization_stage() == 1 and model_dtype != accumulation_dtype:
         yield "data_types.grad_accum_dtype under stage 1", "set the stage to 2"
+    if _loses_passes(engine):
+        what = "offload_optimizer under stage 2, where this version loses all but two passes of a step,"
+        yield what, f"install DeepSpeed {ACCUMULATES_WITH_OFFLOADING} or newer"
     is_set = {
         "compile.deepcompile": config.compile_config.deepcompile,
         "gradient_predivide_factor": config.gradient_predivide_factor != 1.0,
@@ -162,6 +172,12 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
     yield from ((name, "remove that setting") for name in is_set if is_set[name])
     if "Muon" in type(engine.basic_optimizer).__name__:
         yield "Muon", "use an optimizer that treats each entry by itself, such as AdamW"
+
+
+def _loses_passes(engine: Any) -> bool:
+    if engine.zero_optimization_stage() != 2 or installed_version() >= ACCUMULATES_WITH_OFFLOADING:
+        return False
+    return bool(engine.zero_use_cpu_optimizer() and engine.gradient_accumulation_steps() > 2)
 
 
 def _seams_of(engine: Any) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
+from disttrain.zero.support import ACCUMULATES_WITH_OFFLOADING, installed_version
 from tests.full_shard.loops import EXACT
 from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
 
@@ -71,6 +72,8 @@ def three_ways(world, per_host, habits, compressing):
 
 
 def check(workers, cluster, habits, way):
+    if habits.stage == 2 and OFFLOAD in habits.zero and installed_version() < ACCUMULATES_WITH_OFFLOADING:
+        habits = habits._replace(passes=min(habits.passes, 2))  # more are refused
     num_hosts, per_host = cluster
     results = workers(num_hosts * per_host, three_ways, per_host, habits, STRATEGIES[way])
     tolerance = TOLERANCES[habits.precision]
@@ -78,7 +81,8 @@ def check(workers, cluster, habits, way):
         assert (exact["moved"] - alone["moved"]).norm() <= tolerance * alone["moved"].norm()
         torch.testing.assert_close(exact["seen"], alone["seen"], rtol=tolerance, atol=0)
         assert (compressed["moved"] - alone["moved"]).norm() < 0.4 * alone["moved"].norm()
-        assert compressed["loss"] == results[0][2]["loss"]
+        has_one_model = alone["loss"] == results[0][0]["loss"]  # ZeRO-1 and 2 never repair a write to a frozen weight
+        assert (compressed["loss"] == results[0][2]["loss"]) == has_one_model
 
 
 @pytest.mark.parametrize(
