@@ -15,8 +15,8 @@ OLDEST = "0.18.4"
 NEWEST = "0.20.4"
 """The versions that the tests run."""
 ACCUMULATES_WITH_OFFLOADING = "0.19.0"
-"""Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request 7967).
-The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch."""
+"""Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request
+7967). The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch."""
 PAGE = "docs/deepspeed.md#what-is-refused"
 
 SERVED_SETTINGS = {

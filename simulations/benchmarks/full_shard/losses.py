@@ -24,6 +24,7 @@ from simulations.benchmarks.four_tasks.tables import share_with_error
 from simulations.benchmarks.four_tasks.training import Outcome
 from simulations.benchmarks.full_shard.trainings import ALONE, DDP, DPO, Training, train
 from simulations.benchmarks.second_machine.tasks import ALL_OF_A_REAL_MODEL, Case
+from simulations.shared.gain import with_scale
 from simulations.shared.learning_rates import best_rate
 from simulations.shared.places import RESULTS
 from simulations.shared.tables import markdown
@@ -75,7 +76,8 @@ def table(study: Study, rows: Sequence[Row]) -> str:
             ddp = losses_of(study, row, DDP)
             shares = [_share(study, row, bits, alone, ddp) for bits in WEIGHT_BITS]
             lines.append([row.title, str(row.num_seeds), f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}", *shares])
-    return markdown(["task", "seeds", "loss alone", "DDP", "exact weights", "4 bits", "2 bits"], lines)
+    qualities = ["quality, exact weights", "quality, 4 bits", "quality, 2 bits"]
+    return markdown(with_scale(["task", "seeds", "loss of one host", "loss of DDP", *qualities]), lines)
 
 
 def _share(study: Study, row: Row, weight_bits: str | int, alone: Sequence[float], ddp: Sequence[float]) -> str:

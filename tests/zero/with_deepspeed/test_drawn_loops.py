@@ -4,7 +4,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
-from disttrain.zero.support import ACCUMULATES_WITH_OFFLOADING, installed_version
+from disttrain.zero.support import ACCUMULATES_WITH_OFFLOADING, NEWEST, installed_version
 from tests.full_shard.loops import EXACT
 from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
 
@@ -57,12 +57,19 @@ def habits_of(stage):
     )
 
 
+def for_the_reference(habits):
+    """With offloading, an old ZeRO-1 or 2 has wrong gradients for parameters that some passes leave out. Our route has not."""
+    if habits.stage < 3 and habits.unused.startswith("in some") and installed_version() < NEWEST:
+        return habits._replace(zero=tuple(each for each in habits.zero if each != OFFLOAD))
+    return habits
+
+
 def three_ways(world, per_host, habits, compressing):
     connect(per_host)
     ends = []
     with small_blocks():
         for strategy in (None, EXACT, compressing):
-            with ZeroLoop(strategy, habits) as loop:
+            with ZeroLoop(strategy, habits if strategy else for_the_reference(habits)) as loop:
                 first = loop.flat_masters()
                 loop.train(STEPS)
                 ends.append({"moved": loop.flat_masters() - first, "seen": torch.tensor(loop.seen)})
