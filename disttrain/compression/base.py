@@ -115,7 +115,7 @@ class Compressor(ComponentConfig):
         return bound.delta if isinstance(bound, Contraction) else 1 / (1 + bound.omega)
 
     def payload_bytes(self, d: int) -> int:
-        """Returns the length of the payload for ``d`` entries, including the status byte's byte."""
+        """Returns the length of the payload for ``d`` entries, including the status byte."""
         raise _missing(self, "payload_bytes(d), which returns a payload's length")
 
     def encode(self, x: Tensor, keys: Tensor | None = None) -> Tensor:
@@ -180,7 +180,7 @@ def is_built_in(component: ComponentConfig) -> bool:
 
 
 def header(finite: Tensor) -> Tensor:
-    """Returns payload status bytes, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
+    """Returns the payloads' status bytes, uint8 ``[..., 1]``, that say which inputs were ``finite [...]``."""
     flags = finite.view(torch.uint8) if finite.dtype == torch.bool else finite.to(torch.uint8)
     return flags[..., None]
 

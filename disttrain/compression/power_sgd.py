@@ -65,8 +65,8 @@ class PowerSGD(Compressor, Exchange):
         """δ is about rank / √d for a square matrix, in the mean over random factors; the worst factor would see nothing."""
         return Contraction(min(1.0, self.rank / sqrt(max(1, d))))
 
-    def sizes(self, param: ParameterSlice, num_workers: int) -> Mapping[str, int]:
-        factors = self._factors(param)
+    def sizes(self, unit: ParameterSlice, num_workers: int) -> Mapping[str, int]:
+        factors = self._factors(unit)
         return {} if factors is None else {"factor": factors.columns * factors.rank}
 
     def start(self, number: int, state: Mapping[str, Tensor], seed: int) -> None:
@@ -75,11 +75,11 @@ class PowerSGD(Compressor, Exchange):
             draw = torch.randn(state["factor"].shape, generator=generator(seed, Stream.COMPRESSION, worker=number), device="cpu")
             state["factor"].copy_(draw)
 
-    def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
+    def wire_bytes(self, units: Sequence[ParameterSlice], num_workers: int) -> int:
         """Counts the two all-reduces of float32, without the extra messages for scattered zeros."""
         p_entries = 0
         q_entries = 0
-        for param in params:
+        for param in units:
             factors = self._factors(param)
             if factors is None:
                 p_entries += param.numel
@@ -88,12 +88,12 @@ class PowerSGD(Compressor, Exchange):
                 q_entries += factors.columns * factors.rank
         return all_reduce_wire_bytes(4 * p_entries, num_workers) + all_reduce_wire_bytes(4 * q_entries, num_workers)
 
-    def run(self, world: World, requests: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> list[ReduceResult]:
+    def run(self, world: World, proposals: Sequence[ReduceRequest], weighing: Header = EMPTY_HEADER) -> list[ReduceResult]:
         """Makes one step of the iteration. In an elastic run, a worker that misses any of its messages counts as left out."""
         # The first all-reduce averages MᵢQ of matrices, and all other parameters as they are.
-        firsts = [self._first(request) for request in requests]
-        matrices = [number for number, request in enumerate(requests) if self._factors(request.param) is not None]
-        announced = [_announce(requests[number], first) if number in matrices else first for number, first in enumerate(firsts)]
+        firsts = [self._first(request) for request in proposals]
+        matrices = [number for number, request in enumerate(proposals) if self._factors(request.param) is not None]
+        announced = [_announce(proposals[number], first) if number in matrices else first for number, first in enumerate(firsts)]
         means, attendance = averaged(world, announced, weighing)
         results = [as_sent(mean, first) for mean, first in zip(means, firsts, strict=True)]  # final, except for matrices
 
@@ -106,16 +106,16 @@ class PowerSGD(Compressor, Exchange):
             for number, mean in zip(with_zeros, repeated, strict=True):
                 if attendance.contributors:
                     means[number] = mean
-                    unchanged[number], latest = _zero_on_all(world, requests[number].x, weighing)
+                    unchanged[number], latest = _zero_on_all(world, proposals[number].x, weighing)
                     attendance = latest.after(attendance)
 
         # The second all-reduce averages MᵢᵀP. The next step begins from that mean.
         if matrices and attendance.contributors:
-            pairs = [self._second(requests[number], means[number]) for number in matrices]
+            pairs = [self._second(proposals[number], means[number]) for number in matrices]
             mean_qs, latest = averaged(world, [own_q for _, own_q in pairs], weighing)
             attendance = latest.after(attendance)
             for number, (p, own_q), mean_q in zip(matrices, pairs, mean_qs, strict=True):
-                requests[number].new["factor"].copy_(mean_q)
+                proposals[number].new["factor"].copy_(mean_q)
                 mean = _product(p, mean_q, unchanged.get(number))
                 results[number] = ReduceResult.of(mean, partial(_add_product_, p, own_q, unchanged.get(number)))
         return [result._replace(attendance=attendance) for result in results]
