@@ -42,6 +42,7 @@ def _collect(shard_group: Any, own: Any, channel: int = 0) -> list[Any]:
 
 
 def install() -> None:
-    group = getattr(sys.modules.get("disttrain.worlds.shard_group"), "ShardGroup", None)
-    if group is not None:
-        group.send, group.collect = _send, _collect
+    for name in ("shard_group", "site_group"):  # the second is the module's name up to 0.4.0
+        group = getattr(sys.modules.get(f"disttrain.worlds.{name}"), "ShardGroup", None)
+        if group is not None:
+            group.send, group.collect = _send, _collect
