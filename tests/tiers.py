@@ -13,9 +13,9 @@ from hypothesis import is_hypothesis_test, settings
 
 from tests.durations import CHOSEN, STORED, file_of, measured, name_of
 
-CHEAP_SECONDS = 0.3
-BUDGET_SECONDS = 570
-"""For all quick tests. Three processes run them in four minutes, of which each needs up to 50 seconds to start and end."""
+CHEAP_SECONDS = 0.1
+BUDGET_SECONDS = 420
+"""For all quick tests. Three processes share them, and each needs up to 50 seconds more to start and end."""
 FEWEST_EXAMPLES = 10
 COLLECTED = pytest.StashKey[list]()
 """All collected tests, before those of other tiers are deselected."""
