@@ -51,7 +51,7 @@ def _harm(results: ComparisonResults, rows: Sequence[RowResult]) -> Iterator[Not
     if alone.loss is None or ddp.loss is None:
         return
     if alone.loss - ddp.loss <= noise:
-        yield "gain", "in so few steps, ddp is not clearly better than one worker alone, so shares mean nothing: raise --steps"
+        yield "gain", "in so few steps, ddp is not clearly better than one worker alone, so quality means nothing: raise --steps"
     for row in (each for each in rows if each.workers != 1 and each is not ddp):
         assert row.loss is not None
         if row.loss > max(alone.loss, ddp.loss) + noise:
@@ -124,7 +124,7 @@ def _inequalities(results: ComparisonResults, rows: Sequence[RowResult]) -> Iter
         yield "gain", f"the loss of {listed(ahead)} is below that of ddp. {cause}"
     if others := [row for row in rows if row.optimizer != results[DDP].optimizer and row.workers != 1 and row.share is not None]:
         example = f"To see what it gives one worker, add --row 'alone {others[0].optimizer}'"
-        yield "optimizer", f"the share of {listed(others)} includes the effect of another optimizer. {example}"
+        yield "optimizer", f"the quality of {listed(others)} includes the effect of another optimizer. {example}"
     if foreign := [row for row in results.rows if not row.is_comparable]:
         yield "loss", f"that of {listed(foreign)} is on other data or of another objective, so it is not compared"
 
@@ -136,7 +136,7 @@ def _has_samples_of(row: RowResult, ddp: RowResult) -> bool:
 
 def _method(results: ComparisonResults, conditions: Conditions) -> Iterator[Note]:
     if results[DDP].loss is None:
-        yield "time", "without the loss of ddp, there are no shares and no winner"
+        yield "time", "without the loss of ddp, there is no quality and no winner"
     elif results.gain_of_doubling is None:
         yield "time", "ddp gains no more than the noise from twice the steps, so only rows that have its loss get a time"
     else:
