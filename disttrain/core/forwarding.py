@@ -60,6 +60,7 @@ OLD_MEMBERS = {
     "Plan": ("batch_size", "momentum", "weight_decay", "clip_norm", "rounds"),
     "AlgorithmConfig": ("build",),
     "Compressor": ("build",),
+    "Sparsifier": ("places", "places_bytes"),
     "Feedback": ("build",),
     "Objective": ("build",),
 }

@@ -45,6 +45,16 @@ def shard_group(self: Any) -> Any:
     return self.shard_group
 
 
+@_of("Sparsifier", "call indices()")
+def places(self: Any, part: Any, d: int) -> Any:
+    return self.indices(part, d)
+
+
+@_of("Sparsifier", "call index_bytes()")
+def places_bytes(self: Any, d: int) -> int:
+    return self.index_bytes(d)
+
+
 @_of("Run", "read run.step")
 def resume(self: Any) -> int:
     return self.step
