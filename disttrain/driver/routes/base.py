@@ -14,7 +14,7 @@ from disttrain.driver.step_counts import StepCounts
 
 
 class TrainingLoop(Protocol):
-    """What a route may read of the driver. `../stepping.py` describes the attributes."""
+    """The members of the driver that a route may read. `../stepping.py` describes the attributes."""
 
     optimizer: Optimizer
     weights: ModelWeights

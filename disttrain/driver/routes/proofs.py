@@ -1,4 +1,4 @@
-"""What all routes need to prove that they give the result of the library's collective that they replace.
+"""Samples and comparisons by which a route proves that it gives the result of the collective that it replaces.
 
 A small sample of a real gradient goes through both. It has a row for each shard, and ends with *marks*, which show each process's
 weight in the result: entry i of a row is zero except in process i. They make a proof valid for a gradient of zeros too, and tell

@@ -28,7 +28,7 @@ ROW_ALIGNMENT = 16
 
 
 class Refresh(IntEnum):
-    """What a shard needs before its next use. If processes differ, the largest value counts."""
+    """The transfer that a shard needs before its next use. If processes differ, the largest value counts."""
 
     NONE = 0
     DIFFERENCE = 1
