@@ -235,7 +235,7 @@ def guarded(model: Any, optimizer: Any, request: Request, privacy: object) -> tu
 
 def _problems_of_the_loop(model: Any, optimizer: Any) -> Iterator[str]:
     if not isinstance(model, nn.Module) or (dist.is_initialized() and dist.get_world_size() > 1):
-        yield "it serves a loop of your own, in one process: use no Trainer and no torchrun"
+        yield "it supports only a loop of your own, in one process: use no Trainer and no torchrun"
     elif not _is_opacus(optimizer, "DPOptimizer", "DPPerLayerOptimizer"):
         yield f"it needs the optimizer of Opacus's make_private, with flat or per_layer clipping, not {type(optimizer).__name__}"
     else:

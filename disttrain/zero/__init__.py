@@ -1,13 +1,13 @@
 """The route for DeepSpeed's ZeRO-1, 2 and 3. It hands ZeRO's two collectives to `strategies/full_shard/`.
 
 DeepSpeed keeps its engine, its optimizer and its checkpoints, so no driver runs here. It has no public seams. `support.py` lists
-the inner functions that we use, and the versions and settings that are served.
+the inner functions that we use, and the versions and settings that are supported.
 
 Begin with `route.py`, which `attach.py` gives to the engines and Trainers of ``disttrain.attach``.
 
-- ZeRO-3 divides each parameter among all processes. `stage3_gradients.py` and `stage3_weights.py` serve it.
+- ZeRO-3 divides each parameter among all processes. `stage3_gradients.py` and `stage3_weights.py` are for it.
 - ZeRO-1 and 2 divide the flat vector of each group of parameters, which `flat_groups.py` describes. `flat_gradients.py` and
-  `flat_weights.py` serve them, and `meeting.py` finds out whether all processes ask for a state dict.
+  `flat_weights.py` are for them, and `meeting.py` finds out whether all processes ask for a state dict.
 - `backend.py` counts the collectives that DeepSpeed still makes itself.
 
 DeepSpeed is imported only inside functions, which run once the program has imported it.

@@ -63,7 +63,7 @@ class ZeroHandle(Handle):
 
 
 def attach(model: Any, optimizer: Any, request: Request, privacy: object) -> Handle:
-    """Serves an engine at once, and a Trainer whenever it trains. ``optimizer`` may be the engine's own, and is not needed."""
+    """Attaches to an engine now, and to a Trainer whenever it trains. ``optimizer`` is not needed: the engine has one."""
     joins = request.line is not None or privacy is not None  # privacy is for elastic runs
     refuse_what_needs_a_driver(joins, has_an_optimizer=isinstance(optimizer, OptimizerConfig))
     refuse_other_strategies(request.strategy)
@@ -73,22 +73,22 @@ def attach(model: Any, optimizer: Any, request: Request, privacy: object) -> Han
         method = "train" if hasattr(model, "callback_handler") else "fit"
         wrap(model, method, partial(_train, model, request, handle))
     else:
-        handle.begin(request, engine.module).serve(engine)
+        handle.begin(request, engine.module).attach(engine)
     return handle
 
 
 def _train(trainer: Any, request: Request, handle: ZeroHandle, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Serves the engines that a Trainer has already, such as a frozen reference, and those that it builds."""
+    """Attaches to the engines that a Trainer has already, such as a frozen reference, and those that it builds."""
     from deepspeed import DeepSpeedEngine
 
     route = handle.begin(request, trainer.model)
     for engine in dict.fromkeys(_engines_of(trainer)):
-        route.serve(engine)
+        route.attach(engine)
     original = DeepSpeedEngine.__init__
 
     def initialize(engine: Any, /, *arguments: Any, **options: Any) -> None:
         initialize_anew(original, engine, *arguments, **options)
-        route.serve(engine)
+        route.attach(engine)
 
     with replaced(DeepSpeedEngine, "__init__", initialize), route.settling_for(trainer):
         result = train(*args, **kwargs)

@@ -22,10 +22,10 @@ from disttrain.zero.stage3_gradients import Stage3Gradients
 from disttrain.zero.stage3_weights import Stage3Weights
 from disttrain.zero.support import library, trains
 
-_SERVED = WeakKeyDictionary[nn.Module, "ref[ServedEngine]"]()
+_ATTACHED = WeakKeyDictionary[nn.Module, "ref[AttachedEngine]"]()
 
 
-class ServedEngine:
+class AttachedEngine:
     """Replaces the collectives of an ``engine`` until :meth:`close`. The engine's module keeps this object alive.
 
     Without an ``exchange``, DeepSpeed keeps its collectives, and the ``account`` only counts them.
@@ -44,15 +44,15 @@ class ServedEngine:
             if exchange is not None:
                 if engine.fp16_enabled():
                     exchange.loss_scale = lambda: engine.optimizer.loss_scale
-                serve = self._serve_stage_3 if engine.zero_optimization_stage() == 3 else self._serve_flat_groups
-                self.description = serve(exchange, account.baseline, undo)
+                replace = self._replace_in_stage_3 if engine.zero_optimization_stage() == 3 else self._replace_in_flat_groups
+                self.description = replace(exchange, account.baseline, undo)
             undo.enter_context(engine.module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
             undo.enter_context(wrapped(engine, "step", self._step))
-            _SERVED[engine.module] = ref(self)
-            undo.callback(_SERVED.pop, engine.module)
+            _ATTACHED[engine.module] = ref(self)
+            undo.callback(_ATTACHED.pop, engine.module)
             self._undo = undo.pop_all()
 
-    def _serve_stage_3(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
+    def _replace_in_stage_3(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
         engine = self._engine
         weights = Stage3Weights(engine, exchange, baseline, undo)
         undo.enter_context(wrapped(engine, "destroy", self._destroy))
@@ -64,7 +64,7 @@ class ServedEngine:
         size = readable_bytes(weights.copy_bytes)
         return f"the weights of a frozen engine travel only if they change. Their copy takes {size} in each process"
 
-    def _serve_flat_groups(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
+    def _replace_in_flat_groups(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
         engine = self._engine
         groups = [FlatGroup(engine.optimizer, index, exchange.hosts) for index in range(len(engine.optimizer.bit16_groups))]
         are_as_expected = all(group.is_as_deepspeed_has_it() for group in groups)
@@ -103,12 +103,12 @@ class ServedEngine:
 
 def initialize_anew(initialize: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
     """Calls an engine's ``__init__``. That takes the model's weights, so those of an earlier engine must be exact by then."""
-    earlier = served_engine_of(kwargs.get("model"))
+    earlier = attached_engine_of(kwargs.get("model"))
     if earlier is not None:
         earlier.close()
     initialize(engine, *args, **kwargs)
 
 
-def served_engine_of(module: Any) -> ServedEngine | None:
-    served = _SERVED.get(module) if isinstance(module, nn.Module) else None
-    return None if served is None else served()
+def attached_engine_of(module: Any) -> AttachedEngine | None:
+    attached = _ATTACHED.get(module) if isinstance(module, nn.Module) else None
+    return None if attached is None else attached()

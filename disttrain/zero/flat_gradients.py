@@ -72,7 +72,7 @@ class _HostSums:
 
 
 class FlatGradients:
-    """Serves the gradients of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
+    """Averages the gradients of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
 
     def __init__(
         self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack

@@ -35,7 +35,7 @@ WRITTEN = "note: the program changes weights outside DeepSpeed's step. Each time
 
 
 class FlatWeights:
-    """Serves the weights of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
+    """Gathers the weights of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
 
     def __init__(
         self, engine: Any, groups: Sequence[FlatGroup], exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack

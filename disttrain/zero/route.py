@@ -19,21 +19,21 @@ from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.zero import support
 from disttrain.zero.account import ZeroAccount
-from disttrain.zero.engines import ServedEngine, served_engine_of
+from disttrain.zero.engines import AttachedEngine, attached_engine_of
 
 ON_ONE_HOST = (
     "the run has one host, so DeepSpeed keeps its own collectives, and {name} changes nothing. To compress on a slow bus too, "
     "set strategy.group_size to the number of GPUs that may share a copy of the weights"
 )
 UNKNOWN_VERSION = (
-    "note: disttrain was tested with DeepSpeed {oldest} to {newest}. It serves {library}, because that has the same inner "
+    "note: disttrain was tested with DeepSpeed {oldest} to {newest}. It accepts {library}, because that has the same inner "
     "functions, and has passed the proofs at the start"
 )
 UNSAVED_ERRORS = (
     "note: {name} keeps error feedback, which DeepSpeed's checkpoints lack. It begins empty after a restart: what was not yet "
     "sent of the last gradients is lost, and the run does not repeat bitwise. quantized with 4 bits has no state"
 )
-SERVED_ALREADY = (
+ATTACHED_ALREADY = (
     "this DeepSpeed engine's model has a strategy already: call finish() on that first. If the command `disttrain attach` has "
     "given it, start the program without that command, or remove its call of disttrain.attach()"
 )
@@ -54,20 +54,20 @@ class ZeroRoute:
         self._config = config
         self._seed = seed
         self._announces = announces
-        self._engines = WeakKeyDictionary[ServedEngine, None]()  # in an order that all processes share
+        self._engines = WeakKeyDictionary[AttachedEngine, None]()  # in an order that all processes share
 
-    def serve(self, engine: Any) -> None:
+    def attach(self, engine: Any) -> None:
         """Replaces an engine's collectives, unless there is nothing to gain, and says what it does."""
-        if served_engine_of(engine.module) is not None:
-            raise UserError(SERVED_ALREADY)
+        if attached_engine_of(engine.module) is not None:
+            raise UserError(ATTACHED_ALREADY)
         account = self.account or self._connect(engine)
         if engine.zero_optimization_stage() == 0 and not support.trains(engine):  # it sends nothing
             return
         exchange = self._exchange_for(engine)
-        served = ServedEngine(engine, exchange, account)
-        self._engines[served] = None
+        attached = AttachedEngine(engine, exchange, account)
+        self._engines[attached] = None
         if exchange is not None:
-            self._tell(f"{self._config.name} serves ZeRO-{engine.zero_optimization_stage():d}: {served.description}")
+            self._tell(f"{self._config.name} runs under ZeRO-{engine.zero_optimization_stage():d}: {attached.description}")
         if support.trains(engine):
             account.has_a_route |= exchange is not None
             for note in self._notes_on(exchange):
@@ -89,7 +89,7 @@ class ZeroRoute:
             return None
         refuse_other_accelerators(engine.device)
         exchange = FullShard(self._world, config, self._seed)
-        support.refuse_what_is_not_served(engine, exchange.keeps_a_copy)
+        support.refuse_unsupported(engine, exchange.keeps_a_copy)
         return exchange
 
     def _notes_on(self, exchange: FullShard | None) -> Iterator[str]:
@@ -123,13 +123,13 @@ class ZeroRoute:
         return method(*args, **kwargs)
 
     def _settle(self) -> None:
-        for served in list(self._engines):
-            served.settle()
+        for attached in list(self._engines):
+            attached.settle()
 
     def close(self) -> None:
         """Leaves the engines to DeepSpeed, with exact weights."""
-        for served in list(self._engines):
-            served.close()
+        for attached in list(self._engines):
+            attached.close()
         self._engines.clear()
 
     def log_the_gain(self) -> None:

@@ -26,7 +26,7 @@ from disttrain.zero.support import AVERAGE_AND_SCATTER, library
 
 
 class Stage3Gradients:
-    """Serves the gradients of an ``engine`` until ``undo`` is closed.
+    """Averages the gradients of an ``engine`` until ``undo`` is closed.
 
     Args:
         copy_bytes: the memory of this process's part of the copy of the weights.

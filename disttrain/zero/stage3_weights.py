@@ -83,7 +83,7 @@ class _Gathering:
 
 
 class Stage3Weights:
-    """Serves the gathers of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
+    """Replaces the gathers of an ``engine`` until ``undo`` is closed. ``baseline`` counts DeepSpeed's own bytes."""
 
     def __init__(self, engine: Any, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> None:
         self._exchange = exchange

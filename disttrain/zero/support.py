@@ -1,4 +1,4 @@
-"""The versions and settings of DeepSpeed that are served, and the inner functions that the routes need. All else is refused."""
+"""The supported versions and settings of DeepSpeed, and the inner functions that the routes need. All else is refused."""
 
 from collections.abc import Iterator
 from functools import reduce
@@ -19,7 +19,7 @@ ACCUMULATES_WITH_OFFLOADING = "0.19.0"
 7967). The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch."""
 PAGE = "docs/deepspeed.md#what-is-refused"
 
-SERVED_SETTINGS = {
+SUPPORTED_SETTINGS = {
     "allgather_bucket_size", "allgather_partitions", "allgather_sequential", "compute_grad_norm", "cpu_offload",
     "cpu_offload_param", "cpu_offload_use_pin_memory", "elastic_checkpoint", "enable_sanity_checks",
     "gather_16bit_weights_on_model_save", "ignore_unused_parameters", "leaf_module", "load_from_fp32_weights",
@@ -29,8 +29,8 @@ SERVED_SETTINGS = {
     "round_robin_gradients", "stage", "stage3_gather_fp16_weights_on_model_save", "sub_group_size",
     "use_multi_rank_bucket_allreduce",
 }  # fmt: skip
-"""The fields of ``zero_optimization`` that may differ from their defaults. Each stage serves one more."""
-ALSO_SERVED = {1: "reduce_scatter", 2: "reduce_scatter", 3: "contiguous_gradients"}
+"""The fields of ``zero_optimization`` that may differ from their defaults. Each stage supports one more."""
+ALSO_SUPPORTED = {1: "reduce_scatter", 2: "reduce_scatter", 3: "contiguous_gradients"}
 OPTIMIZERS = {"DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3", "DeepSpeedZeRoOffload"}
 """The last is that of a frozen engine under ZeRO-3."""
 
@@ -106,8 +106,8 @@ def refuse_what_needs_a_driver(joins: bool, has_an_optimizer: bool) -> None:
                         "FSDP2 in place of DeepSpeed")  # fmt: skip
 
 
-def refuse_what_is_not_served(engine: Any, keeps_a_copy: bool) -> None:
-    """Raises a UserError that names the first setting which is not served, or a function that this version lacks."""
+def refuse_unsupported(engine: Any, keeps_a_copy: bool) -> None:
+    """Raises a UserError that names the first setting which is not supported, or a function that this version lacks."""
     try:
         refusal = next(_refusals(engine, keeps_a_copy), None)
         for seam in _seams_of(engine) if refusal is None else ():
@@ -117,11 +117,11 @@ def refuse_what_is_not_served(engine: Any, keeps_a_copy: bool) -> None:
                         "or use the strategy ddp") from None  # fmt: skip
     if refusal is not None:
         what, way_out = refusal
-        raise UserError(f"DeepSpeed's {what} is not served: {way_out}, or use the strategy ddp. See {PAGE}")
+        raise UserError(f"DeepSpeed's {what} is not supported: {way_out}, or use the strategy ddp. See {PAGE}")
 
 
 def _refusals(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
-    """Yields what is not served, each with its way out."""
+    """Yields what is not supported, each with its way out."""
     if engine.zero_optimization_stage() == 0:
         yield "zero_optimization.stage=0", "set the stage to 1, which also needs less memory"
     yield from _refusals_of_the_layout(engine)
@@ -143,9 +143,9 @@ def _refusals_of_the_layout(engine: Any) -> Iterator[tuple[str, str]]:
 
 def _refusals_of_zeros_settings(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
     zero = engine._config.zero_config
-    served = SERVED_SETTINGS | {ALSO_SERVED[zero.stage]}
+    supported = SUPPORTED_SETTINGS | {ALSO_SUPPORTED[zero.stage]}
     for name, field in type(zero).model_fields.items():
-        if name not in served and getattr(zero, name) != field.get_default(call_default_factory=True):
+        if name not in supported and getattr(zero, name) != field.get_default(call_default_factory=True):
             yield f"zero_optimization.{field.alias or name}", "remove that setting"
     for name in ("offload_optimizer", "offload_param"):
         if getattr(getattr(zero, name), "device", "none") == "nvme":

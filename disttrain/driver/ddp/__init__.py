@@ -10,7 +10,7 @@ Begin with `hook.py`. Under ``quantized``, a bucket of gradients goes this way:
    several workers, ``ByParts`` first reduce-scatters among them, and `compression/compressed_mean.py` exchanges each part.
 6. The last job completes the futures of all buckets, for which DDP waits at the end of backward.
 
- `switches.py` turns DDP's syncs
-of gradients and buffers on and off. `join.py` makes DDP's ``join()`` work under strategies that exchange no gradients.
-`buckets.py` finds the gradients in a bucket, and `bucket_strides.py` keeps ``channels_last`` from scrambling them.
+`switches.py` turns DDP's syncs of gradients and buffers on and off. `join.py` makes DDP's ``join()`` work under strategies that
+exchange no gradients. `buckets.py` finds the gradients in a bucket, and `bucket_strides.py` keeps ``channels_last`` from
+scrambling them.
 """

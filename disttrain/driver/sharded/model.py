@@ -26,7 +26,7 @@ from disttrain.worlds.torch_world import TorchWorld
 MOVED_ENTRIES = 2**24
 """About this many entries of the model move between shards and shard owners at a time."""
 OTHER_PARALLELISM = (
-    "the model has tensor or expert parallelism, which only the command serves: remove the call of disttrain, and put "
+    "the model has tensor or expert parallelism, which only the command supports: remove the call of disttrain, and put "
     "`disttrain attach` before the program's launcher"
 )
 Shards = Mapping[str, Tensor]

@@ -20,9 +20,9 @@ def _problems(config: RunConfig, group: BaseShardGroup) -> Iterator[str]:
     section = config.federated
     assert section is not None
     if group.size > 1:
-        yield "it serves a site of one process: start without torchrun"
+        yield "it supports only a site of one process: start without torchrun"
     if not section.algorithm.weighs_samples or section.algorithm.large_batches:
-        yield f"it serves fedavg and its variants, and this study has {section.algorithm.name}: ask the owner for one of those"
+        yield f"it supports fedavg and its variants, and this study has {section.algorithm.name}: ask the owner for one of those"
     if section.ordering.name != "none":
         yield "a curriculum chooses samples by the data, without noise: ask the owner for ordering.name=none"
     if config.training.precision == "fp16":

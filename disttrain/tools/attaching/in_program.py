@@ -81,12 +81,12 @@ class InAttachedProgram(InProgram):
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Attaches the strategy before a Trainer first trains, when the program has made all its changes to that Trainer.
 
-        A driver knows no tensor parallelism. So such a Trainer is served like a plain loop, which needs no driver.
+        A driver knows no tensor parallelism. So such a Trainer is treated like a plain loop, which needs no driver.
         """
         from disttrain.integrations.attach import attach  # a loop does not pay for these imports
         from disttrain.trainers.sharded_trainers import has_tensor_parallelism
 
-        if trains_with_deepspeed(trainer):  # its engines are served as a loop's are
+        if trains_with_deepspeed(trainer):  # its engines are treated as a loop's are
             with self._averaging.route_for_engines().settling_for(trainer):
                 return original(trainer, *args, **kwargs)
         if has_tensor_parallelism(trainer):

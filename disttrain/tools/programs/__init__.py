@@ -4,6 +4,6 @@
 ``disttrain profile`` in `trial.py`. Both exchange gradients by ``comm_hook`` or by `sharded_hook.py`. The wrappers in
 ``tools/attaching/`` call this package, in each process of the program.
 
-DeepSpeed's engines are served by ``zero/``, also in a Trainer. Under ``attach``, `step_watch.py` watches the
+DeepSpeed's engines are left to ``zero/``, also in a Trainer. Under ``attach``, `step_watch.py` watches the
 optimizers, and `closing_lines.py` says what was gained.
 """

@@ -90,7 +90,7 @@ class Averaging(Guest):
     """Gives each model the strategy ``config``, or ``quantized`` if that is None.
 
     Args:
-        refusal: the reason why no model may be served, if there is one.
+        refusal: the reason why no model may get the strategy, if there is one.
         on_telling: is called once this process is sure to tell the user what has become of the strategy.
     """
 
@@ -181,7 +181,7 @@ class Averaging(Guest):
             self._leave_alone("the model keeps FSDP's own exchange")
             return
         if not has_replicas(module):
-            self._serve_a_full_shard(module)
+            self._attach_to_a_full_shard(module)
             return
         if has_a_plain_hybrid_mesh(module):
             start_replicas_alike(module)
@@ -190,7 +190,7 @@ class Averaging(Guest):
         assert baseline is not None
         self._begin(strategy, self._open_account(module, baseline))
 
-    def _serve_a_full_shard(self, module: nn.Module) -> None:
+    def _attach_to_a_full_shard(self, module: nn.Module) -> None:
         assert isinstance(self._config, InGroupsConfig)
         route = route_for_a_full_shard(module, self._config, Traffic())
         if route is None:
@@ -204,7 +204,7 @@ class Averaging(Guest):
     def serve_engine(self, engine: Any) -> None:
         self._promise_closing_lines()
         self._keeps_an_exchange = True  # the route says itself what it does
-        self.route_for_engines().serve(engine)
+        self.route_for_engines().attach(engine)
         self._tell_of_changed_defaults()
 
     def route_for_engines(self) -> ZeroRoute:

@@ -33,7 +33,7 @@ from disttrain.tools.programs.watch import OwnHook
 from disttrain.worlds.hosts import Hosts
 from disttrain.worlds.traffic import Traffic
 from disttrain.zero.backend import wrap_collectives
-from disttrain.zero.engines import served_engine_of
+from disttrain.zero.engines import attached_engine_of
 from disttrain.zero.route import ZeroRoute
 
 Pause = Callable[[], AbstractContextManager[None]]
@@ -167,7 +167,7 @@ class SwitchableZeRO(Switchable):
     """``on_exchange`` is called after each backward pass that has one. DeepSpeed ends its exchange only then.
 
     Args:
-        frozen: the program's engines without an optimizer, now and later. A strategy serves them too.
+        frozen: the program's engines without an optimizer, now and later. They get the strategy too.
     """
 
     def __init__(self, engine: Any, frozen: Iterable[Any], on_exchange: Callable[[Switchable], None]) -> None:
@@ -191,8 +191,8 @@ class SwitchableZeRO(Switchable):
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         route = ZeroRoute(config, announces=False)
         undo.callback(route.close)
-        for engine in (self._engine, *(each for each in self._frozen if served_engine_of(each.module) is None)):
-            route.serve(engine)
+        for engine in (self._engine, *(each for each in self._frozen if attached_engine_of(each.module) is None)):
+            route.attach(engine)
 
 
 def _untimed(pause: Pause, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -42,7 +42,7 @@ from disttrain.tools.programs.watch import CALLS_US_ITSELF, Guest, LatestScale, 
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.memory import peak_since_reset, reset_peak_memory
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.zero.engines import served_engine_of
+from disttrain.zero.engines import attached_engine_of
 from disttrain.zero.support import trains
 
 STRATEGIES: dict[str, InGroupsConfig] = {
@@ -112,7 +112,7 @@ class ProgramTrial(Guest):
         if not is_a_training_pass():
             return
         with ending_with_the_message():
-            if self._present not in STRATEGIES and served_engine_of(module) is not None:
+            if self._present not in STRATEGIES and attached_engine_of(module) is not None:
                 raise UserError(CALLS_US_ITSELF)
             self.before_pass(module)
 

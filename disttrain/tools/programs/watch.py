@@ -1,6 +1,6 @@
 """Notices the models that a program puts into torch's DDP or FSDP2, and their first pass with gradients; and DeepSpeed's engines.
 
-A model is served only from that pass on. Until then, the program may give it a hook of its own, or hand it to a Trainer.
+A model gets the strategy only from that pass on. Until then, the program may give it a hook of its own, or hand it to a Trainer.
 """
 
 from abc import ABC, abstractmethod
@@ -64,7 +64,7 @@ class Guest(ABC):
 
     @abstractmethod
     def before_pass(self, model: nn.Module) -> None:
-        """Runs before each forward pass with gradients of a served model."""
+        """Runs before each forward pass with gradients of a model that has the strategy."""
 
 
 class ModelWatch:
@@ -82,7 +82,7 @@ class ModelWatch:
         self._sharded = WeakSet[nn.Module]()
         self._waiting = WeakSet[nn.Module]()  # for their first pass
         self._copies = WeakSet[nn.Module]()  # those of them that were loaded or copied
-        self._served = WeakSet[nn.Module]()
+        self._attached = WeakSet[nn.Module]()
         self._sees_ddps_forward = False
 
     @contextmanager
@@ -152,7 +152,7 @@ class ModelWatch:
             if ddp in self._waiting and _is_trained(ddp):
                 self._waiting.discard(ddp)
                 self._begin_ddp(ddp, self._own_hooks.pop(ddp, None))
-            if ddp in self._served:
+            if ddp in self._attached:
                 self._guest.before_pass(ddp)
 
     def _begin_ddp(self, ddp: DistributedDataParallel, hook: OwnHook | None) -> None:
@@ -162,7 +162,7 @@ class ModelWatch:
             if ddp in self._copies:
                 self._guest.meet_a_copy(ddp)
             hook = self._guest.serve_whole(ddp, hook)
-            self._served.add(ddp)
+            self._attached.add(ddp)
         if hook is not None:
             ddp.register_comm_hook(*hook)
 
@@ -189,7 +189,7 @@ class ModelWatch:
         with ending_with_the_message():
             if block in self._waiting:
                 self._begin_sharded(self._outermost_around(block))
-            if block in self._served:
+            if block in self._attached:
                 self._guest.before_pass(block)
 
     def _outermost_around(self, block: nn.Module) -> nn.Module:
@@ -203,12 +203,12 @@ class ModelWatch:
         if followed:
             raise UserError(CALLS_US_ITSELF)
         self._guest.serve_sharded(module)
-        self._served |= fsdp_modules_of(module)
+        self._attached |= fsdp_modules_of(module)
 
     # --- DeepSpeed ---------------------------------------------------------------------------------------------------
 
     def build_engine(self, original: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
-        """An engine is served at once, because its constructor is the last call that all processes are sure to make."""
+        """An engine gets the strategy now, because its constructor is the last call that all processes are sure to make."""
         from disttrain.zero.engines import initialize_anew
 
         initialize_anew(original, engine, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""Beside tensor parallelism inside each host, the command serves loops and Trainers. A call of ``attach`` is sent there."""
+"""Beside tensor parallelism inside each host, the command supports loops and Trainers. A call of ``attach`` is sent there."""
 
 import os
 
@@ -91,7 +91,7 @@ def test_such_a_trainer_is_refused_what_a_loop_cannot_have(launched, tmp_path):
 def by_a_call(world):
     model = network()
     divide(model, init_device_mesh("cpu", (2, 2), mesh_dim_names=("data_parallel", "tensor_parallel")))
-    with pytest.raises(UserError, match="tensor or expert parallelism, which only the command serves"):
+    with pytest.raises(UserError, match="tensor or expert parallelism, which only the command supports"):
         disttrain.attach(model, torch.optim.SGD(model.parameters()), "quantized")
     dist.barrier()
 

@@ -74,7 +74,7 @@ def test_deepspeeds_launcher_brings_four_bits_to_the_hosts_that_it_starts():
     launcher = ["-m", "deepspeed.launcher.runner", "--hostfile=hostfile", "--no_ssh_check", "--master_addr=127.0.0.1"]
     code, _, errors = run([*ATTACH, *launcher, f"--master_port={free_port()}", PROGRAM, "loop", 2, 12])
     assert code == 0, errors
-    assert errors.count("quantized serves ZeRO-2") == 2
+    assert errors.count("quantized runs under ZeRO-2") == 2
     assert errors.count("less than DeepSpeed's estimated") == 2
     assert errors.count("exact: True") == 2
     assert "warning:" not in errors
@@ -85,7 +85,7 @@ def test_deepspeeds_launcher_brings_four_bits_to_the_hosts_that_it_starts():
 def test_a_trainer_under_accelerates_launcher_gets_four_bits_by_default(stage):
     for code, _, errors in under_accelerate(ATTACH, stage, 5):
         assert code == 0, errors
-        assert errors.count("quantized serves ZeRO") == stage - 1, "under ZeRO-3, the reference is served too"
+        assert errors.count("quantized runs under ZeRO") == stage - 1, "under ZeRO-3, the reference has it too"
         assert errors.count("less than DeepSpeed's estimated") == 1
         assert "exact: True" in errors
 
@@ -94,7 +94,7 @@ def test_a_trainer_under_accelerates_launcher_gets_four_bits_by_default(stage):
 def test_lightning_under_torchrun_gets_the_strategy():
     for code, _, errors in under_torchrun([*ATTACH, "strategy.name=ef21"], "lightning", 2, 4):
         assert code == 0, errors
-        assert "ef21 serves ZeRO-2" in errors
+        assert "ef21 runs under ZeRO-2" in errors
         assert "begins empty after a restart" in errors
         assert "exact: True" in errors
 

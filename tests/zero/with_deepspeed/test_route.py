@@ -253,7 +253,7 @@ def under_other_versions(world):
     connect(2)
     with patch.object(deepspeed, "__version__", "0.99.0+unknown"):
         with logged() as messages, ZeroLoop(QUANTIZED, ZeroHabits(3)):
-            assert any("It serves DeepSpeed 0.99.0" in each for each in messages) == (world.rank % 2 == 0)
+            assert any("It accepts DeepSpeed 0.99.0" in each for each in messages) == (world.rank % 2 == 0)
 
         scatter = stage3.reduce_scatter_coalesced
         flat = stage_1_and_2.DeepSpeedZeroOptimizer

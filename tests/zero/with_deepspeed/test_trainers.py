@@ -43,7 +43,7 @@ def test_dpo_saves_exactly_resumes_bitwise_and_says_what_it_has_gained(launched,
     for summary, said in launched(2, dpo_and_its_resume, stage, tmp_path):
         assert summary["steps"] == 7
         assert summary["host_bytes"] < 0.5 * summary["own_exchange"]["bytes"]
-        assert f"quantized serves ZeRO-{stage}" in said
+        assert f"quantized runs under ZeRO-{stage}" in said
         assert ("frozen engine travel only if they change" in said) == (stage == 3)
         assert "less than DeepSpeed's estimated" in said
         assert "only some processes" not in said
