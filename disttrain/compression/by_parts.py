@@ -1,7 +1,7 @@
 """Averages gradients in place, while each process of a host sends only its own part of them to the other hosts.
 
-`stacks.py` joins the gradients to stacks, and groups these in messages. Backward delivers the gradients a few at a time. As soon
-as all of a message's stacks are there, it passes three stages:
+A message has a few stacks, in each of which many gradients are fused (`stacks.py`). Backward delivers the gradients a few at a
+time. As soon as all of a message's gradients are there, it passes three stages:
 
 1. Inside the host, each process gets the exact mean of its part.
 2. It averages that part with the processes with its local rank in the other hosts, in a job of the lane between them.
@@ -128,12 +128,9 @@ class MessagePipeline(ABC):
             return
         message, gradients, jobs = self._in_flight
         self._in_flight = None
-        with ExitStack() as reading:
-            self._write(
-                message,
-                gradients,
-                {local_rank: reading.enter_context(job.borrowed()) for local_rank, job in jobs.items()},
-            )
+        with ExitStack() as reading:  # entering waits for a job, and leaving frees the memory of its result
+            results = {local_rank: reading.enter_context(job.borrowed()) for local_rank, job in jobs.items()}
+            self._write(message, gradients, results)
 
     @abstractmethod
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:

@@ -92,7 +92,8 @@ class CompressedMean:
 
     Threads: :meth:`exchange_update` and :meth:`exchange_plainly` block, and usually run in a job on a lane. Local updates commit
     in the training loop's thread, after they have taken the job's result. Under DDP, ``compressed`` commits in the job of the
-    step's last bucket. There is no lock, so the caller must not change the states while an exchange runs.
+    step's last bucket, or on a GPU before the optimizer's step. There is no lock, so the caller must not change the states while
+    an exchange runs.
     """
 
     def __init__(self, config: "CompressedMeanConfig") -> None:

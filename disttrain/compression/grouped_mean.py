@@ -1,12 +1,12 @@
 """A compressed mean in which a group of processes, usually those of a host, sends its gradient only once.
 
-A plan joins the gradients to large stacks, and cuts each into equal parts, one for every local rank of the group. Under
-``row_column``, the stacks are of tiles (`tiles/plan.py`), and a worker that sends alone counts as a group of one. Each process
-averages its part with the same local rank of the other groups, by a :class:`CompressedMean` of its own: see `by_parts.py`. So the
-states of error feedback are divided among the processes.
+A plan fuses many gradients into each ``Stack``, which is compressed as one tensor. It cuts a stack into equal parts, one for
+every local rank of the group. Under ``row_column``, a stack consists of tiles (`tiles/plan.py`), and a worker that sends alone
+counts as a group of one. Each process averages its part with the same local rank of the other groups, by a
+:class:`CompressedMean` of its own: see `by_parts.py`. So the states of error feedback are divided among the processes.
 
-With two phases (`reducers.py`), each group also averages a slice of every part, and compresses that mean again. The bytes that a
-group sends then grow neither with its members nor with the groups. `strategies/compressed.py` is the caller.
+With two phases (`reducers.py`), each group is also the server of a slice of every part: it averages that slice, and compresses
+the mean again. The bytes that a group sends then grow neither with its members nor with the groups.
 """
 
 from collections.abc import Mapping, Sequence

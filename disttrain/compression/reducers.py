@@ -35,6 +35,7 @@ from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_byte
 from disttrain.worlds.world import World
 
 SERVER_ERROR = "server_error"
+"""Under :class:`TwoPhase`, the state with what compressing a slice's mean has left out."""
 """The name of the state in which :class:`TwoPhase` keeps what its second compression has left out."""
 
 
@@ -201,7 +202,7 @@ def _weighted_mean(
 
 @dataclass(frozen=True)
 class TwoPhase(Exchange):
-    """Every worker is the *server* of one part of each parameter: it averages it, and sends the mean by ``mean_compressor``.
+    """Every worker is the *server* of one slice of each parameter: it averages it, and sends the mean by ``mean_compressor``.
 
     A worker sends about two payloads, whatever the number of workers. With ``remembers``, what the second compression leaves out
     is added to the next mean. This is the server's side of EF21-BC ("EF21 with Bells & Whistles", arXiv 2110.03294, section 4),

@@ -7,6 +7,9 @@
 - Its ``route`` (`routes/`) brings gradients to the strategy: by DDP's hook, after FSDP's reduction, or in the optimizer's step.
   `routing.py` chooses it for a whole model. ``comm_hook`` and ``disttrain attach`` use the same routes without a driver.
 
+A model that FSDP2 shards over several hosts has the route of `full_shard/`. That replaces FSDP's two collectives, and so also
+sends the weights. It uses the settings of a strategy, but no ``Strategy`` object.
+
 `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
 `balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
 """

@@ -99,6 +99,7 @@ class Strategy:
         Under DDP and FSDP this runs during backward, for some parameters at a time, as a job on the lane ``self.gradients``.
         In elastic and simulated runs, and if a sharded worker's leader sends for all its processes, the loop's thread calls it
         after backward, with all parameters. Results must not depend on which parameters come together.
+        A strategy with the role ``ReducesInPlace`` of `roles.py` gets a call of ``reduce_in_place`` instead, which needs no copy.
 
         Args:
             units: the parameters, each with its name, shape and offset in ``x``.

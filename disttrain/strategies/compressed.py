@@ -2,13 +2,18 @@
 
 All workers apply the same mean to the same optimizer, so the recipe is DDP's. `compression/` has the compressors and the rules.
 
-A route passes a step's gradients to ``reduce``, some parameters at a time. A ``GroupedMean`` joins them to a few messages: each
-host averages them first, and each of its processes sends a part (`in_groups.py`). A ``CompressedMean`` sends each parameter by
-itself instead, through a hub or a relay, and for a lone worker whose compressor is not ``row_column``. The step's new error
-feedback is committed only if all gradients were finite.
+The three settings use the quantizer ``row_column``. It cuts matrices into small blocks, the tiles, and gives each row and each
+column of a tile a scale.
 
-Among many senders, an exchange has two phases, and also compresses the mean: see `compression/reducers.py`. Checkpoints call the
-methods under "states": see `roles.py`.
+Backward passes a step's gradients to ``reduce_in_place``, some parameters at a time. A ``GroupedMean`` fuses them into a few
+messages. If a host has several workers, it averages them first, and each of its processes sends a part (`in_groups.py`).
+A ``CompressedMean`` sends each parameter by itself instead: if another process passes the messages on, and under other
+compressors if a host has one worker. Gradients that are not finite never enter the error feedback.
+
+Among many senders, an exchange has two phases, like a reduce-scatter and an all-gather. Each sender is then the server of one
+slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/reducers.py`.
+
+Checkpoints call the methods under "states": see `roles.py`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -61,7 +66,7 @@ KEEPS_SCALES = "keeps_scales"
 
 
 class _Exchanged(NamedTuple):
-    """A step's exchange whose error feedback is not committed yet. Only an elastic run needs the last two fields."""
+    """A step's exchange whose flag ``finite`` is not read yet. Only an elastic run needs the last two fields."""
 
     finite: Tensor
     header: Header
@@ -95,7 +100,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     def _lay_out_states(self) -> None:
         """Creates ``mean`` for the present groups, with new states of error feedback."""
         layout = self.layout
-        whole = self.world.part.whole(layout)
+        whole = self.world.part.whole(layout)  # the unsharded model's; it differs only under FSDP
         mean = CompressedMean(self.config)
         self.mean = mean  # frees the old states before the new ones are allocated
         if self._is_relayed:
@@ -155,7 +160,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         self._end_exchange_in_groups(self.mean)
 
     def before_the_first_job(self) -> None:
-        """Commits the last step, unless that has been done. Inside a job, that would cost the host its lead over the GPU."""
+        """Commits the last step, unless that has been done. Inside a job, the CPU would wait for the GPU."""
         self.settle()
 
     def _note_params(self, params: Sequence[ParameterSlice]) -> None:
@@ -215,7 +220,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             self.settle()
 
     def settle(self) -> None:
-        """Commits the last step's error feedback, if all gradients were finite."""
+        """Reads whether the last step's gradients were all finite, and if so commits the step. On a GPU, this synchronizes."""
         if self._exchanged is None:
             return
         finite, header, attendance = self._exchanged

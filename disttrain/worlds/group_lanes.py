@@ -77,7 +77,8 @@ def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
 
     Returns None if every worker sends its whole gradient. All processes must call it.
     """
-    if not world.part.has_all_rows:  # FSDP has made the parts already
+    has_fsdps_shards = not world.part.has_all_rows
+    if has_fsdps_shards:  # these are the parts already
         inside = world.lane_inside("steps inside")
         across = world.lane("steps across", in_step=True)
         return GroupLanes([inside], [across], num_parts=1)
@@ -88,7 +89,8 @@ def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
 
 def sends_directly(world: World) -> bool:
     """Returns whether a worker without a group reaches the others itself, and not through a hub or a sharded worker's leader."""
-    return not world.elastic and not world.part.is_joined and world.shard_group.size == 1
+    sends_through_a_leader = world.part.is_joined or world.shard_group.size > 1
+    return not world.elastic and not sends_through_a_leader
 
 
 def lanes_without_groups(world: World) -> GroupLanes:
@@ -97,7 +99,10 @@ def lanes_without_groups(world: World) -> GroupLanes:
 
 
 def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> GroupLanes:
-    """Creates the lanes of groups of consecutive workers. ``in_step``: whether groups exchange in every step, or in rounds."""
+    """Creates the lanes of groups of consecutive workers.
+
+    ``in_step`` says that the groups exchange in every step, and so by nccl between GPUs. Otherwise they exchange by gloo.
+    """
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)
     across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)

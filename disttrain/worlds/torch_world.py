@@ -148,7 +148,10 @@ class TorchWorld(World):
         self._blocking(call)
 
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
-        """Creates a gloo group, which has 3 threads, for the members ``ranks`` of this world; None: all."""
+        """Creates a lane for the members ``ranks`` of this world; None: all.
+
+        It has a gloo group, with 3 threads. With ``in_step``, the tensors of a GPU travel by nccl.
+        """
         ranks_inside = members_of(ranks, self.size)
         self._check_order(f"lane {name!r} of {ranks_inside}", self.ids)
         if self.rank not in ranks_inside:

@@ -14,7 +14,8 @@ so that simulated workers and separate processes give equal results:
 - its result shares no memory with a tensor that is still in use, because it may be read while later jobs run.
 
 Threads: the training thread calls a world's primitives (``mean``, ``gather`` and so on) and starts jobs. So does DDP's
-communication hook during backward. A job runs in a thread of its lane, and calls the primitives of that lane.
+communication hook during backward. A job calls the primitives of its lane. It runs in a thread of that lane, or under nccl
+in the caller's thread, on a side stream.
 """
 
 import json

@@ -1,7 +1,8 @@
 """Averages compressed gradients without a copy of them, for a process that keeps no state and sends all that it has.
 
-That is ``quantized`` in four bits, for a worker without a group or for FSDP's shards. A message is encoded straight from the
-gradients, and the mean is decoded straight into them. The result has the bits that the general way of `grouped_mean.py` gives.
+That is ``quantized`` in four bits, for a host's only worker, or for a model that FSDP shards inside each host. A message is
+encoded straight from the gradients, and the mean is decoded straight into them. The result has the bits that the general way of
+`grouped_mean.py` gives.
 
 With few workers, each gathers all payloads. With more, each averages the workers' payloads of one slice of the message, and all
 gather these means, compressed again.

@@ -1,7 +1,7 @@
 """The route through DDP's communication hook, by which a strategy reduces gradients during backward.
 
-A strategy that compresses gradients does so in the background, on the lane ``strategy.gradients``. That is None if torch's plain
-all-reduce will do.
+A strategy that compresses gradients does so in the background. ``strategy.gradients`` is its ``Lane`` for that: a communicator
+with a queue of jobs, which run in a thread or on a side stream. It is None if torch's plain all-reduce will do.
 
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
@@ -136,12 +136,12 @@ class DDPRoute(GradientRoute):
             raise RuntimeError(
                 "torch.compile's python reducer ignores hooks: set torch._dynamo.config.optimize_ddp to True first"
             )
-        if self._strategy.gradients is not None:  # torch's own all-reduce can be replayed
+        if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
             refuse_graph_capture()
         self.called = True
         if bucket.is_last():
             self.exchanges += 1
-            if self._strategy.gradients is not None:  # torch's own all-reduce loses nothing
+            if self._strategy.gradients is not None:  # compressing the same sum in every pass loses precision
                 self._repeats.after_exchange(self._watched)
         self._start_timing(bucket.is_last())
         factor = self._own_factor()
@@ -196,9 +196,9 @@ class DDPRoute(GradientRoute):
         return future.value().mul_(factor)
 
     @property
-    def _lane(self) -> TorchWorld:
+    def _averaging_world(self) -> TorchWorld:
         """The workers over which torch averages this step's gradients: this worker's group if it has one, else all."""
-        # A lane's `rows` are its members in this process, so only this worker's own group has any.
+        # `rows` lists a group's members in this process, so only this worker's own group has any.
         own_groups = (group for group in rounds_of(self._strategy).gradient_lanes if len(group.rows))
         lane = next(own_groups, self._world)
         assert isinstance(lane, TorchWorld)
@@ -237,7 +237,7 @@ class DDPRoute(GradientRoute):
         With more than two workers, the rounding of a sum depends on the buckets. So the early passes record DDP's buckets, and
         the first pass of a resumed run uses the recorded ones: see :class:`SavedBuckets`.
         """
-        world = self._lane
+        world = self._averaging_world
         buffer = bucket.buffer()
         earlier_passes = self.exchanges - 1 if bucket.is_last() else self.exchanges
         if earlier_passes >= PASSES_TO_LASTING_BUCKETS or world.size <= 2 or buffer.is_sparse:
@@ -292,7 +292,7 @@ class DDPRoute(GradientRoute):
             flat.div_(factor)
         self._weigh(flat)
         if lane is None:
-            flat.copy_(self._lane.mean(flat[None])[0])
+            flat.copy_(self._averaging_world.mean(flat[None])[0])
         else:
             done = self._hand_over(lane, [p for p, _ in chosen], means)
             self._end_the_pass()
@@ -310,7 +310,7 @@ class DDPRoute(GradientRoute):
         lane = self._strategy.gradients
         own = [parameter.grad if has_data else None for parameter in parameters]
         used_here = torch.tensor([[float(gradient is not None) for gradient in own]], device="cpu")
-        fractions_of_workers = (lane or self._lane).mean(used_here)[0].tolist()
+        fractions_of_workers = (lane or self._averaging_world).mean(used_here)[0].tolist()
         chosen = []
         for parameter, gradient, fraction in zip(parameters, own, fractions_of_workers, strict=True):
             # A strategy's step is complete only when it has seen all of its parameters, used or not.
@@ -351,7 +351,8 @@ def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> Distribu
         "find_unused_parameters": strategy.context.find_unused_parameters,
         sync_buffers: False,  # the driver turns it on if there are buffers to broadcast
     }
-    job_megabytes = least_entries(strategy.layout) * strategy.x.element_size() / 2**20
+    flat_parameters = strategy.x
+    job_megabytes = least_entries(strategy.layout) * flat_parameters.element_size() / 2**20
     if strategy.gradients is not None and job_megabytes > DDPS_MEGABYTES:  # smaller buckets would only wait for each other
         options["bucket_cap_mb"] = math.ceil(job_megabytes)
     return DistributedDataParallel(module, **options)

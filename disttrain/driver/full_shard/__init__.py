@@ -6,7 +6,7 @@
    if a step has changed them, and then gathers inside the host.
 2. In backward, FSDP calls the reduce-scatter of `gradients.py`. ``FullShard.reduce_scatter_`` adds inside the host, and sends the
    compressed sums to the other hosts.
-3. After the optimizer's step, the hooks of `steps.py` mark the shards whose copies are stale.
+3. After the optimizer's step, `weights.py` marks the shards whose copies are stale. `steps.py` registers the hooks for that.
 
 `fsdp_groups.py` reads FSDP's private attributes. `proof.py` compares both collectives with FSDP's own, once at the start.
 """

@@ -7,5 +7,5 @@ Begin with `base.py`, the interface. Gradients leave
 - in the optimizer's step (`in_step.py`), through a hub or a relay;
 - a step late (`delayed.py`), with the help of `trial_steps.py`, `late_sending.py` and `common_steps.py`.
 
-`chosen.py` serves ``auto``, which changes between these.
+`chosen.py` is for ``auto``, which changes between these. `../full_shard/` replaces FSDP's collectives between hosts.
 """

@@ -1,7 +1,7 @@
 """Hands the gradients of a backward pass to a strategy as they appear, so that their exchange overlaps with backward.
 
 The hooks of DDP and FSDP add gradients here. Once there are enough, a job overwrites them by the workers' means. Jobs run in
-order on the strategy's lane.
+order, in the background queue of the strategy's communicator, its ``Lane``.
 """
 
 from collections.abc import Sequence
@@ -40,6 +40,7 @@ class GradientJobs:
     def __init__(self, strategy: Strategy, lane: Lane, factor: float = 1.0, is_whole_pass: bool = True) -> None:
         self._strategy = strategy
         self._lane = lane
+        self._like = strategy.x  # the flat parameters, which here only give a dtype and a device
         self._factor = factor
         self._is_whole_pass = is_whole_pass
         self._added: set[str] = set()
@@ -63,7 +64,7 @@ class GradientJobs:
         """Starts the last job. After a whole pass, the strategy gets zeros for those of its parameters that have not come."""
         if self._is_whole_pass and self._strategy.gradients is not None:  # None: the strategy has no reduction of its own
             missing = [param for param in self._strategy.layout.params if param.name not in self._added]
-            self._collect(missing, [self._strategy.x.new_zeros(param.shape) for param in missing])
+            self._collect(missing, [self._like.new_zeros(param.shape) for param in missing])
         return self._start(is_last=True)
 
     def _collect(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:
@@ -76,32 +77,32 @@ class GradientJobs:
         self._collected = []
         self._collected_entries = 0
 
-        # A job must not change its arguments, and this one overwrites the gradients. So it takes them from the closure.
+        # Unlike a job's arguments, the gradients may be overwritten: the caller leaves them alone until the last job is done.
         def job() -> Tensor:
             self._reduce(collected, is_last)
-            return self._strategy.x.new_empty(1)  # a future of torch waits for a GPU only if it holds a tensor there
+            return self._like.new_empty(1)  # a future of torch waits for a GPU only if it holds a tensor there
 
         return self._lane.start(update_wrapper(job, self._reduce))  # the job gets that method's name
 
     def _reduce(self, collected: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> None:
-        rows = [(param, self._as_a_row(gradient)) for param, gradient in collected]
-        if rows and self._factor != 1:
-            torch._foreach_mul_([row for _, row in rows], self._factor)
-        params = [param for param, _ in rows if param is not None]
-        known = [row for param, row in rows if param is not None]
+        flattened = [(param, self._flatten(gradient)) for param, gradient in collected]
+        if flattened and self._factor != 1:
+            torch._foreach_mul_([flat for _, flat in flattened], self._factor)
+        params = [param for param, _ in flattened if param is not None]
+        known = [flat for param, flat in flattened if param is not None]
         if params:
             reduce_in_place(self._strategy, params, known)
-        unknown = [row for param, row in rows if param is None]
+        unknown = [flat for param, flat in flattened if param is None]
         if unknown:
             mean = self._lane.mean(torch.cat(unknown, dim=1))
-            overwrite(unknown, mean.split([row.shape[1] for row in unknown], dim=1))
-        if is_last:  # the strategy may have held back rows of earlier jobs until now
-            for gradient, row in self._copies:
-                gradient.copy_(row.view(gradient.shape))
+            overwrite(unknown, mean.split([flat.shape[1] for flat in unknown], dim=1))
+        if is_last:  # the strategy may have held back gradients of earlier jobs until now
+            for gradient, flat in self._copies:
+                gradient.copy_(flat.view(gradient.shape))
 
-    def _as_a_row(self, gradient: Tensor) -> Tensor:
+    def _flatten(self, gradient: Tensor) -> Tensor:
         """Returns a gradient as ``[1, entries]``. If that may be a copy, the last job writes it back."""
-        row = gradient.reshape(1, gradient.numel())
+        flat = gradient.reshape(1, gradient.numel())
         if not gradient.is_contiguous():
-            self._copies.append((gradient, row))
-        return row
+            self._copies.append((gradient, flat))
+        return flat

@@ -24,7 +24,10 @@ from disttrain.worlds.weighing import rank_ordered_mean
 
 
 class _OtherHosts(StackedWorld):
-    """A world whose rows are this host's sums for the other hosts. Its collectives return their sums for this process."""
+    """Presents this host's H - 1 sums for the other hosts to ``CompressedMean`` as simulated workers, stacked along axis 0.
+
+    Its gather is really an all-to-all: it sends each sum to its host, and returns the other hosts' sums for this process.
+    """
 
     def __init__(self, hosts: HostGroups) -> None:
         super().__init__(hosts.num_hosts - 1)
@@ -114,6 +117,7 @@ class GradientBucket:
             for stack, received in zip(message, means, strict=True):
                 if loss_scale is not None and not mean.is_stateless:
                     received = received * loss_scale
+                # `received` is the mean over the other hosts, which the factor turns into their sum.
                 total = stack.read(own[None], [hosts.host]).add(received, alpha=hosts.num_hosts - 1)
                 stack.write(own[None], [hosts.host], total)
         mean.advance()

@@ -16,13 +16,13 @@ class HostGroups:
     """Divides a ``world`` into hosts of ``per_host`` consecutive processes. All processes must make the same calls.
 
     Attributes:
-        inside: the lane of this host's processes.
-        across: the lane of the processes with this local rank, one on each host.
+        inside: the communicator of this host's processes.
+        across: the communicator of the processes with this local rank, one on each host.
         host: the number of this host.
     """
 
     def __init__(self, world: World, per_host: int) -> None:
-        group_lanes = in_groups(world, per_host, num_parts=per_host, in_step=True)
+        group_lanes = in_groups(world, per_host, num_parts=per_host, in_step=True)  # used in every step, so by nccl
         [inside] = group_lanes.inside
         assert isinstance(inside, TorchLane)
         self.inside = inside
@@ -44,7 +44,7 @@ class HostGroups:
         """Adds the ``buffer [N, n]`` of this host's processes, and multiplies the sums by ``factor``.
 
         This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
-        memory. With memory of their own, they would leave holes between a GPU's lasting gradients.
+        memory. Allocating them would fragment a GPU's memory.
         """
         others = buffer[: self.num_hosts - 1]
         sums = [*others[: self.host], own, *others[self.host :]]

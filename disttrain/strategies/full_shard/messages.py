@@ -2,7 +2,8 @@
 
 The library's buffer has a row for each process, with that process's shards of some parameters, one after another. Under FSDP2,
 all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows differ. The messages of all rows have equal shapes
-all the same, so that one collective carries them, and one call compresses them.
+all the same, so that one collective carries them, and one call compresses them. In a message, each ``Stack`` fuses many shards
+into one tensor for the compressor.
 
 The plan follows from the shapes alone. Saved error feedback is laid out by it, so a change to it changes the format of
 checkpoints.
@@ -129,7 +130,7 @@ def _by_parameter(rows: Sequence[ShardRanges], most: int, joins: bool) -> Iterat
 
 
 class _Matrix(NamedTuple):
-    """Consecutive entries of a row, which begin with a whole row of a matrix."""
+    """Consecutive entries that one process has of a matrix. They begin at the matrix's first column."""
 
     start: int
     size: MatrixSize

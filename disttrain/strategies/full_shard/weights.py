@@ -99,9 +99,9 @@ class WeightCopy:
         *self.offsets, self.nbytes = accumulate((shard.nbytes for shard in self.shards), initial=0)
         self.copy: Tensor | None = None
         self._checksums: WriteWatch | None = None
-        self._needed = [Refresh.EXACT] * len(self.shards)  # equal in all processes, as the next one is
+        self._needed = [Refresh.EXACT] * len(self.shards)  # equal in all processes, as is `_inexact`
         self._inexact: set[int] = set()  # the shards that have got a difference since their last exact transfer
-        self._stepped: set[int] = set()  # only this process knows of these, and of the next one, until all agree
+        self._stepped: set[int] = set()  # only this process knows of these, and of `_was_saved`, until all agree
         self._was_saved = False
         self._are_finite: list[Tensor] = []
         self.num_changes = 0
