@@ -6,12 +6,14 @@ import shutil
 import signal
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
 
+from disttrain.compression.row_column import kernels
 from disttrain.worlds.process.start import avoid_broken_amx, keep_freed_memory, round_alike_at_any_address
 
 SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml
@@ -56,12 +58,20 @@ def pytest_runtest_teardown() -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Keeps encoded examples out of the user's cache. Downloaded models and the list of fonts stay where they are."""
+    if hasattr(config, "workerinput"):  # xdist's workers inherit all this
+        return
     real = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     os.environ.setdefault("HF_HOME", str(real / "huggingface"))
     os.environ.setdefault("MPLCONFIGDIR", str(real / "matplotlib"))
     os.environ["LOCAL_KERNELS"] = "none"  # an invalid value, so that bitsandbytes cannot fetch a kernel when TRL imports it
     folder = os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="disttrain-cache-")
     config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes() -> None:
+    """Compiles the C kernels into the cache once. Otherwise all processes of the first tests would each spend seconds on that."""
+    threading.Thread(target=kernels.library, daemon=True).start()
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker

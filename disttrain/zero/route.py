@@ -23,7 +23,7 @@ from disttrain.zero.engines import AttachedEngine, attached_engine_of
 
 ON_ONE_HOST = (
     "the run has one host, so DeepSpeed keeps its own collectives, and {name} changes nothing. To compress on a slow bus too, "
-    "set strategy.group_size to the number of GPUs that may share a copy of the weights"
+    "set strategy.group_size=1, or to the number of GPUs that have a fast link and may share a copy of the weights"
 )
 UNKNOWN_VERSION = (
     "note: disttrain was tested with DeepSpeed {oldest} to {newest}. It accepts {library}, because that has the same inner "

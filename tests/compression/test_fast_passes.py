@@ -102,7 +102,7 @@ def test_a_folder_that_forbids_running_code_is_not_blamed_on_the_compiler(monkey
     monkeypatch.setattr(sign_kernels.ctypes, "CDLL", refuse)
     assert sign_kernels.library.__wrapped__() is None
     assert "set TMPDIR" in caplog.text
-    assert "gcc" not in caplog.text
+    assert "install gcc" not in caplog.text
 
 
 def test_a_short_payload_is_an_error_and_no_read_beyond_its_end():

@@ -168,7 +168,8 @@ def emulate(
 ) -> int:
     """Train over worker processes of this host, each in a network namespace of its own, joined by links of the given bandwidth.
 
-    Linux and root only. Bandwidth is emulated; latency and loss are not. It removes its network, however it ends.
+    Linux and root only. Each worker counts as a host. Bandwidth is emulated; latency and loss are not. It removes its network,
+    however it ends.
 
     In place of a config, takes a Python script of your own, whose arguments follow --. Its process group has to use gloo.
     Only the first worker prints to the terminal; the others' output is in runs/NAME/logs.

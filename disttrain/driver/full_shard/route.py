@@ -41,7 +41,7 @@ from disttrain.worlds.traffic import Traffic
 
 ON_ONE_HOST = (
     "the model is sharded inside one host, so FSDP keeps its own collectives, and {name} changes nothing. To compress on a slow "
-    "bus too, set strategy.group_size to the number of GPUs that may share a copy of the weights"
+    "bus too, set strategy.group_size=1, or to the number of GPUs that have a fast link and may share a copy of the weights"
 )
 LAST_PASS_UNKNOWN = (
     "the last pass of a step is not known. To send them once, call model.set_requires_all_reduce(False) before the earlier "

@@ -45,6 +45,7 @@ from disttrain.launch.supervision import WORKER, Ending, Processes, all_or_none,
 from disttrain.recording.run_folder import RunFolder, read_metrics, write_atomically
 from disttrain.tools.emulation.network import INTERFACE, Network, NetworkError, ShapedLink, describe, parse_link, parse_links
 from disttrain.tools.planning.command import option
+from disttrain.worlds.process.rank_info import EMULATED_HOSTS
 from disttrain.worlds.process.shutdown import FAILED, USERS_MISTAKE, StopRequest
 from disttrain.worlds.process.start import available_cores
 
@@ -219,6 +220,8 @@ class Emulation:
             results |= {"workers": num_workers, "compute": self.compute, "wall_seconds": time.monotonic() - began}
             results |= {"nominal": links, "nominal_bits_per_second": min(link.slowest for link in self.links)}
             report(self.folder, results, after_step)
+            if self.command[0].endswith(".py") and num_workers > 1:
+                write_line(f"other workers    have their output in {self.folder.path / 'logs'}")
         return int(results["exit_code"])
 
     def _train(self, network: Network, stop: StopRequest) -> dict[str, Any]:
@@ -226,6 +229,7 @@ class Emulation:
         timeline = EventSchedule(self.events, network, folder, self._start_detector(network))
         ports = [InterfaceCounter(f"w{worker}") for worker in range(len(self.links))]
         os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE  # inherited by scripts, which start process groups of their own
+        os.environ[EMULATED_HOSTS] = "1"
         if self.command[0].endswith(".py"):  # or each worker's threads would spin on all cores, and hide the link's time
             os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cores() // len(self.links))))
 

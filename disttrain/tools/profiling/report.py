@@ -17,6 +17,10 @@ LABELS = {
     "2 bits": "2 bits (quantized)",
     "none": "none (the limit)",
 }
+INSIDE_ONE_HOST = (
+    "No strategy was timed, because the model is sharded inside one host. To compress on a slow bus, give `disttrain attach` the "
+    "settings strategy.name=quantized strategy.group_size=1. Or shard less if memory allows, and look again:"
+)
 NO_LOSS = "No loss was measured. Fewer bits change the gradients a little, so compare the loss of a real run."
 
 
@@ -125,20 +129,14 @@ def _advice_for_the_network(findings: Findings) -> str:
     if findings.advised is not None:
         speed = findings.exchanges["own"].step_seconds / findings.exchanges[findings.advised].step_seconds
         return f"With {findings.advised}, your program makes {speed:.2f} times as many steps:"
+    if findings.setting["hosts"] == 1 and not findings.setting["takes_strategies"]:
+        return INSIDE_ONE_HOST
     if findings.cut_short:
         return "Let the program train for 64 steps, so that all exchanges are timed:"
+    if not findings.exchanges.keys() & SETTINGS.keys():
+        return "No strategy was timed, for the reason above. Change that, and look again:"
     if findings.setting.get("zero_stage") is not None:
-        return _advice_for_deepspeed(findings)
-    if findings.setting["is_sharded"] and not findings.exchanges.keys() & SETTINGS.keys():
-        return "No strategy was timed, because the model is sharded inside one host. If memory allows, use DDP, and look again:"
+        return "Fewer bits gain too little here, because compressing takes time too. Use larger batches, and look again:"
     switch = "set_requires_all_reduce(False)" if findings.setting["is_sharded"] else "no_sync()"
     return (f"Fewer bits gain too little here, because compressing takes time too. Accumulate gradients over more passes, with "
             f"{switch} in all but the last, and look again:")  # fmt: skip
-
-
-def _advice_for_deepspeed(findings: Findings) -> str:
-    if findings.exchanges.keys() & SETTINGS.keys():
-        return "Fewer bits gain too little here, because compressing takes time too. Use larger batches, and look again:"
-    if findings.setting["hosts"] == 1:
-        return "No strategy was timed, because the run has one host. If memory allows, use a lower stage, and look again:"
-    return "No strategy was timed, for the reason above. Change that, and look again:"

@@ -237,7 +237,7 @@ class Averaging(Guest):
         """``state`` says what the strategy keeps, and is empty if it keeps nothing."""
         name = self._config.name
         default = "" if self._is_chosen else ", the default for this program,"
-        _tell(f"{name}{default} averages the model's gradients. {description}".rstrip())
+        _tell(f"{name}{default} averages the model's gradients: {description}".rstrip(": "))
         if state:
             _tell(f"note: {name} keeps {state} in each process, which the program does not save. It begins empty after a "
                   "restart: what was not yet sent of the last gradients is lost, and the run does not repeat bitwise. quantized "

@@ -23,6 +23,7 @@ def test_any_script_runs_behind_its_link(tmp_path):
     code, output, error = emulation.end()
     assert code == 0, error
     assert "I have lo eth0 for 5 steps" in output
+    assert f"have their output in {emulation.run / 'logs'}" in output
     assert max(emulation.report()["sent_bytes"]) < 10_000
     emulation.assert_nothing_left()
 
@@ -67,6 +68,33 @@ def test_what_a_loop_sends_is_counted_at_its_links(tmp_path, loop, exchanges):
     assert "event     0s: bandwidth 30mbit" in output
     assert "over the slowest link, of" in output
     assert max(emulation.report()["sent_bytes"]) == pytest.approx(exchanges * 4 * 300 * 300, rel=0.15)
+
+
+SHARDED = """
+import torch, disttrain
+from torch.distributed.fsdp import fully_shard
+
+torch.distributed.init_process_group("gloo")
+model = fully_shard(torch.nn.Linear(512, 512, bias=False))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+exchange = disttrain.attach(model, optimizer, "quantized")
+for step in range(40):
+    model(torch.randn(4, 512)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+exchange.finish()
+"""
+
+
+@needs_root
+@pytest.mark.slow
+def test_each_worker_is_a_host_so_that_a_sharded_model_sends_few_bits(tmp_path):
+    emulation = Emulation(tmp_path, script=SHARDED)
+    code, _, error = emulation.end()
+    assert code == 0, error
+    assert "stays sharded over 2 processes in 2 hosts" in error
+    bytes_of_fsdp = 40 * 4 * 512 * 512  # half of the weights, and half of the gradients
+    assert max(emulation.report()["sent_bytes"]) < bytes_of_fsdp / 3
 
 
 @needs_root

@@ -171,6 +171,15 @@ def test_the_advice_has_as_many_bits_as_are_nearly_the_fastest(seconds, command)
     assert advice_lines(findings, COMMAND)[-1] == f"  disttrain {command} torchrun 'secret project.py'"
 
 
+@pytest.mark.parametrize("cut_short", ["", "the program has ended"])
+def test_a_model_that_is_sharded_inside_one_host_is_told_the_setting_and_not_to_train_longer(cut_short):
+    timed = results(exchanges={"own": 3.0})
+    timed["setting"] |= {"is_sharded": True, "hosts": 1, "takes_strategies": False}
+    words = words_of(findings_of(timed, cut_short))
+    assert "strategy.group_size=1" in words
+    assert "64 steps" not in words
+
+
 def test_missing_rows_are_told():
     findings = findings_of(results(exchanges={"own": 3.0}), "the program has ended")
     assert {name: each.step_seconds for name, each in findings.exchanges.items()} == {"own": 4.0, "none": 1.0}
