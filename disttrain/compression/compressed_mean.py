@@ -18,7 +18,8 @@ An exchange in two phases (`reducers.py`) also compresses the mean. What that le
 In shapes, L counts the workers of this process (1 unless simulated), c the stacked parameters of one shape, and d their entries.
 Messages are *relayed* if a hub's store, or a sharded worker's leader, passes them on.
 
-Workers may be weighted by the work that they have done, in one of two ways (see `worlds/weighing.py`):
+Workers may be weighted by their ``work``, the number of samples or tokens that they have trained on. There are two ways (see
+`worlds/weighing.py`):
 
 - Vectors are scaled before compression. An error then keeps the weight of its own exchange, and nothing is ever lost.
 - The work is piggybacked on the payload. An error then gets the weight of the exchange that sends it. So a weight that changes by

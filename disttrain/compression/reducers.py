@@ -1,8 +1,8 @@
 """The reducers: collectives that turn the workers' payloads into one mean.
 
-They are :class:`Gather`, :class:`TwoPhase` and :class:`AllReduce`. All parameters of a call, such as a bucket of DDP, travel in
-one message, but each is compressed alone, so results do not depend on the buckets. Parameters of one shape are stacked,
-``[c, ...]``, and compressed by the same kernels. L counts the workers of this process, and d a parameter's entries.
+They are :class:`Gather`, :class:`TwoPhase` and :class:`AllReduce`. All parameters of a call travel in one message, but each is
+compressed alone. The caller may have fused many of the model's parameters into one. Those of one shape are batched, ``[c, ...]``,
+and compressed by the same kernels. L counts the workers of this process, and d a parameter's entries.
 
 A reducer takes a :class:`ReduceRequest` for each stack, and returns a :class:`ReduceResult`. A payload's status byte is 0 if the
 vector was not finite, else ``FINITE``, or ``NO_SPIKE`` if it also was not far larger than before (`spikes.py`). These are 0, 1
@@ -31,11 +31,10 @@ from disttrain.core import random
 from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header, Message
 from disttrain.worlds.parts import Parts
-from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes
 from disttrain.worlds.world import World
 
 SERVER_ERROR = "server_error"
-"""Under :class:`TwoPhase`, the state with what compressing a slice's mean has left out."""
 """The name of the state in which :class:`TwoPhase` keeps what its second compression has left out."""
 
 
@@ -233,7 +232,7 @@ class TwoPhase(Exchange):
         shapes = [self.compressor.parts(param.shape, num_workers).shape for param in params]
         part_bytes = sum(self.compressor.bytes_for(shape) for shape in shapes)
         mean_bytes = sum(self.mean_compressor.bytes_for(shape) for shape in shapes)
-        return transpose_wire_bytes(num_workers * part_bytes, num_workers) + all_gather_wire_bytes(mean_bytes, num_workers)
+        return all_to_all_wire_bytes(num_workers * part_bytes, num_workers) + all_gather_wire_bytes(mean_bytes, num_workers)
 
     def can_fuse(self, param: ParameterSlice, num_workers: int) -> bool:
         """A fused rule writes the new states part by part, so the parts must be views of them, and not copies."""

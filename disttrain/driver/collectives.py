@@ -23,8 +23,8 @@ from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
     all_reduce_wire_bytes,
+    all_to_all_wire_bytes,
     broadcast_wire_bytes,
-    transpose_wire_bytes,
 )
 from disttrain.worlds.world import CPU
 
@@ -61,13 +61,13 @@ def _gather(
 
 def _reduce(tensor: Tensor, dst: Any = None, op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
     """All ranks but the root send the tensor once. Counts the average, (n - 1) / n of it, which is an all-to-all's formula."""
-    return tensor, transpose_wire_bytes(_bytes(tensor), _size(group))
+    return tensor, all_to_all_wire_bytes(_bytes(tensor), _size(group))
 
 
 def _reduce_scatter(output: Tensor, input_list: list[Tensor], op: Any = None, group: Any = None, *_: Any, **__: Any) -> Sent:
     """gloo implements reduce-scatter as an all-reduce, so it costs as much. Under nccl, it costs as much as an all-to-all."""
     by_nccl = output.is_cuda and "nccl" in dist.get_backend_config(group)
-    formula = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes
+    formula = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes
     return output, formula(sum(map(_bytes, input_list)), _size(group))
 
 

@@ -3,12 +3,14 @@
 1. The step pre-hook unscales and clips the gradients, calls the strategy's ``before_step``, and sets the learning rate. It also
    lets the route exchange the gradients, if backward has not.
 2. The optimizer steps. A pre-hook cannot cancel that, so it drops the gradients of a step that must change nothing.
-3. The step post-hook calls the strategy's ``after_step``, which starts rounds and applies their means.
+3. The step post-hook calls the strategy's ``after_step``, in which strategies like local SGD exchange. Their
+   *round* is the steps between two exchanges.
 
 The driver holds two objects, which are chosen when the strategy is attached. Its ``weights`` know where the parameters lie
 (`model_state/weights.py`), and its ``route`` how gradients reach the strategy (`routes/base.py`).
 
-A strategy is ``replicated`` if all workers have equal weights after every step, and ``lockstep`` if they stay within a round.
+A strategy is ``replicated`` if all workers have equal weights after every step, and ``lockstep`` if no worker gets more than a
+round ahead of another.
 """
 
 import math
@@ -519,7 +521,7 @@ class Stepping:
         """Records whether a step's gradients were finite. An overflow that a GradScaler explains is no fault."""
         strategy = self.strategy
         is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
-        strategy.context.validity.count_step(is_finite, is_fault)
+        strategy.context.validity.count_step(is_finite, is_fault)  # it keeps the number of faults in a row
         if self._statistics.norms:
             self._statistics.after_step(is_finite, memory=self._steps_to_roll_back)
         is_first_fault = is_fault and strategy.context.validity.faults == 1

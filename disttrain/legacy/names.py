@@ -610,6 +610,7 @@ NAMES = [
     ("worlds.shard_group", "worlds.shard_group", "SiteGroup>BaseShardGroup"),
     ("worlds.sharded_world", "worlds.sharded_world", "SitePeers>ShardPeers SiteWorld>ShardedWorld SiteLane>ShardedLane"),
     ("worlds.torch_world", "worlds.torch_world", "runs_at_once>runs_inline"),
+    ("worlds.traffic", "worlds.traffic", "transpose_wire_bytes>all_to_all_wire_bytes"),
 ]
 """The modules that names have left, the module that has them now, and the names; ``Old>New`` for one that was renamed.
 

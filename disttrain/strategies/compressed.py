@@ -7,8 +7,10 @@ column of a tile a scale.
 
 Backward passes a step's gradients to ``reduce_in_place``, some parameters at a time. A ``GroupedMean`` fuses them into a few
 messages. If a host has several workers, it averages them first, and each of its processes sends a part (`in_groups.py`).
-A ``CompressedMean`` sends each parameter by itself instead: if another process passes the messages on, and under other
-compressors if a host has one worker. Gradients that are not finite never enter the error feedback.
+Gradients that are not finite never enter the error feedback.
+
+In two other cases, a ``CompressedMean`` sends each parameter by itself: if a hub or another process passes the messages on, and
+if a host's only worker has another compressor.
 
 Among many senders, an exchange has two phases, like a reduce-scatter and an all-gather. Each sender is then the server of one
 slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/reducers.py`.
@@ -74,7 +76,7 @@ class _Exchanged(NamedTuple):
 
 
 class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, InGroups):
-    """Averages compressed gradients in every step, with error feedback.
+    """Averages compressed gradients in every step, with error feedback if the config has a rule for it.
 
     Under DDP, FSDP and a delay, the methods that reduce run on the gradient lane, one portion after another. All other methods
     run in the training loop's thread, when no such job is left. So no lock is needed.
@@ -145,19 +147,19 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         """Returns the gradients' mean. The step ends when all of its parameters were reduced."""
         self._note_params(units)
         if isinstance(self.mean, CompressedMean):
-            means = self._reduce_alone(self.mean, units, gradients, overwrites=False)
+            means = self._reduce_by_parameter(self.mean, units, gradients, overwrites=False)
             return [mean.to(gradient.dtype) for gradient, mean in zip(gradients, means, strict=True)]
         means = self.mean.pipeline.reduce(units, gradients)
-        self._end_exchange_in_groups(self.mean)
+        self._end_fused_exchange(self.mean)
         return means
 
     def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         self._note_params(params)
         if isinstance(self.mean, CompressedMean):
-            overwrite(gradients, self._reduce_alone(self.mean, params, gradients, overwrites=True))
+            overwrite(gradients, self._reduce_by_parameter(self.mean, params, gradients, overwrites=True))
             return
         self.mean.pipeline.reduce_(params, gradients)
-        self._end_exchange_in_groups(self.mean)
+        self._end_fused_exchange(self.mean)
 
     def before_the_first_job(self) -> None:
         """Commits the last step, unless that has been done. Inside a job, the CPU would wait for the GPU."""
@@ -179,10 +181,10 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
                 self.mean.options = self._options
         self._reduced |= names
 
-    def _reduce_alone(
+    def _reduce_by_parameter(
         self, mean: CompressedMean, params: Sequence[ParameterSlice], gradients: Sequence[Tensor], overwrites: bool
     ) -> list[Tensor]:
-        """Returns the means for a worker without a group. With ``overwrites``, the gradients' memory may be reused."""
+        """Returns the means if each parameter is sent by itself. With ``overwrites``, the gradients' memory may be reused."""
         is_compressed, may_be_unused, scale = self._options
         unscaled = list(gradients)
         if scale is not None:  # a GradScaler's factor changes, so error feedback must not contain it
@@ -190,8 +192,9 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             overwrites = True
             torch._foreach_div_(unscaled, scale)
         lane = self.gradients or self.world
-        header = self.world.header(0, self.work, lambda: self.context.validity.next_gradient(self.x))
-        if header.update is None:  # not an elastic run, so the gradients are weighted by their work already
+        num_samples = self.work
+        header = self.world.header(0, num_samples, lambda: self.context.validity.next_gradient(self.x))
+        if header.update is None:  # not an elastic run, so the gradients are weighted by their samples already
             header = EMPTY_HEADER
         if is_compressed:
             means, finite, attendance = mean.exchange_update(lane, params, unscaled, header, may_be_unused, overwrites=overwrites)
@@ -206,14 +209,14 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             torch._foreach_mul_(means, scale)
         return means
 
-    def _end_exchange_in_groups(self, mean: GroupedMean) -> None:
-        """Ends the step's exchange if all parameters have come. With groups, every worker counts, and all count equally."""
+    def _end_fused_exchange(self, mean: GroupedMean) -> None:
+        """Ends the step's exchange if all parameters have come. Here every worker counts, and all count equally."""
         if len(self._reduced) == len(self.layout.params):
             self._end_exchange(_Exchanged(mean.was_finite(), EMPTY_HEADER, self.world.everybody(Weights(self.world.size))))
 
     def _end_exchange(self, exchanged: _Exchanged) -> None:
         """Ends the step's exchange. Reading ``finite`` would wait for a GPU, so there the commit comes later."""
-        self.context.validity.note(exchanged.attendance)
+        self.context.validity.note(exchanged.attendance)  # an elastic run may have left this worker's gradients out
         self._reduced = set()
         self._exchanged = exchanged
         if not exchanged.finite.is_cuda:

@@ -77,8 +77,8 @@ def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
 
     Returns None if every worker sends its whole gradient. All processes must call it.
     """
-    has_fsdps_shards = not world.part.has_all_rows
-    if has_fsdps_shards:  # these are the parts already
+    is_sharded_in_the_host = not world.part.has_all_rows
+    if is_sharded_in_the_host:  # FSDP's shards are the parts already
         inside = world.lane_inside("steps inside")
         across = world.lane("steps across", in_step=True)
         return GroupLanes([inside], [across], num_parts=1)
@@ -101,7 +101,8 @@ def lanes_without_groups(world: World) -> GroupLanes:
 def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> GroupLanes:
     """Creates the lanes of groups of consecutive workers.
 
-    ``in_step`` says that the groups exchange in every step, and so by nccl between GPUs. Otherwise they exchange by gloo.
+    ``in_step`` says that the groups exchange in every step, and so by nccl between GPUs. Otherwise gloo carries what leaves a
+    group.
     """
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)

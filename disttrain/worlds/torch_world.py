@@ -30,7 +30,7 @@ from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.process_groups import FOR_LANES, keep_for, new_group, shared_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
-from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes, all_to_all_wire_bytes
 from disttrain.worlds.world import CPU, InFlight, Lane, World, members_of
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13
@@ -138,7 +138,7 @@ class TorchWorld(World):
 
         def call() -> Tensor:
             self._check_order(name, rows)
-            wire_bytes = transpose_wire_bytes(rows.nbytes, self.size)
+            wire_bytes = all_to_all_wire_bytes(rows.nbytes, self.size)
             self.traffic.add(sent.nbytes, wire_bytes, self.hosts.in_a_ring(wire_bytes))
             with torch.inference_mode(rows.is_inference()):  # a lane's thread does not have its caller's mode
                 collective(group=self._group(rows))

@@ -190,8 +190,11 @@ def all_gather_wire_bytes(payload_bytes: int, world_size: int) -> int:
     return payload_bytes * (world_size - 1)
 
 
-def transpose_wire_bytes(payload_bytes: int, world_size: int) -> int:
-    """Bytes each worker sends in an all-to-all: the whole payload but the worker's own part."""
+def all_to_all_wire_bytes(payload_bytes: int, world_size: int) -> int:
+    """Bytes each worker sends in an all-to-all: the whole payload but the worker's own part.
+
+    A ring's all-gather or reduce-scatter of a whole tensor of that size sends as much.
+    """
     return round(payload_bytes * (world_size - 1) / world_size)
 
 

@@ -37,8 +37,8 @@ from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
     all_reduce_wire_bytes,
+    all_to_all_wire_bytes,
     broadcast_wire_bytes,
-    transpose_wire_bytes,
 )
 from disttrain.worlds.weighing import Weights, rank_ordered_mean
 
@@ -238,7 +238,7 @@ class World(ABC):
         Args:
             x: ``[L, size, b]``, each worker's rows for all workers. The result has the same shape.
         """
-        return self._call("transpose", x, transpose_wire_bytes(row_bytes(x), self.size), self._transpose)
+        return self._call("transpose", x, all_to_all_wire_bytes(row_bytes(x), self.size), self._transpose)
 
     def scatter_mean(self, x: Tensor) -> Tensor:
         """Reduce-scatter: gives each worker the mean of the rows that all workers have for it, in float32 at least.
@@ -246,7 +246,7 @@ class World(ABC):
         Args:
             x: ``[L, size, b]``, each worker's rows for all workers. The result is ``[L, b]``.
         """
-        return self._call("scatter_mean", x, transpose_wire_bytes(row_bytes(x), self.size), self._scatter_mean)
+        return self._call("scatter_mean", x, all_to_all_wire_bytes(row_bytes(x), self.size), self._scatter_mean)
 
     def transpose_parts(self, x: Tensor, codec: Codec) -> Tensor:
         """Like :meth:`transpose`, for rows that hold parameters. A sharded worker joins its processes' rows by the ``codec``."""

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from disttrain.core.wrapping import wrap, wrapped
-from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
 COLLECTIVES = (
     "all_gather", "all_gather_into_tensor", "all_reduce", "all_to_all_single", "broadcast", "reduce", "reduce_scatter",
@@ -38,7 +38,7 @@ def sent_by_deepspeed() -> int:
 def ring_bytes(collective: str, whole_bytes: int, is_on_a_gpu: bool) -> int:
     """Returns what each process sends in a collective of all, for a tensor of ``whole_bytes``. As much leaves each host."""
     is_an_all_reduce = collective == "all_reduce" or (collective.startswith("reduce_scatter") and not is_on_a_gpu)  # in gloo
-    formula = all_reduce_wire_bytes if is_an_all_reduce else transpose_wire_bytes
+    formula = all_reduce_wire_bytes if is_an_all_reduce else all_to_all_wire_bytes
     return formula(whole_bytes, dist.get_world_size())
 
 

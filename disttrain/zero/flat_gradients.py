@@ -20,7 +20,7 @@ from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.worlds.traffic import transpose_wire_bytes
+from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.worlds.world import InFlight
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.flat_groups import FlatGroup
@@ -147,7 +147,7 @@ class FlatGradients:
         if sends:
             self._has_unsent_sums = False
             entries = sum(sums.group.buffer.numel() for sums in self._sums)
-            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
+            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
 
     def _replay(self, group: FlatGroup, own: Tensor) -> None:
         for parameter, entries, _, columns in group.slices_for(self._exchange.hosts.host):

@@ -19,7 +19,7 @@ from disttrain.driver.full_shard.proof import prove_reduce_scatter
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.gradients import GradientBucket
-from disttrain.worlds.traffic import transpose_wire_bytes
+from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.stage3_shards import rows_of, shard_entries, without_padding
 from disttrain.zero.support import AVERAGE_AND_SCATTER, library
@@ -77,7 +77,7 @@ class Stage3Gradients:
         if defers:
             self._deferred[bucket] = buffer.shape[1]
         else:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
+            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
         own = buffer.new_empty(buffer.shape[1])
         exchange.reduce_scatter_(bucket, own, buffer, 1 / size, names, defers)
         shards = own.split([shard_entries(each) for each in parameters])

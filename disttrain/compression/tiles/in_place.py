@@ -35,7 +35,8 @@ class MeanInPlace(MessagePipeline):
 
     def _start(self, message: Sequence[Stack], gradients: Gradients, is_complete: bool) -> dict[int, InFlight]:
         payloads = [stack.encode(gradients, self._compressors[stack.name], self._num_slices) for stack in message]
-        return {0: self._lane.start_overlapping(self._across, message, payloads)}
+        job = self._lane.start_overlapping(self._across, message, payloads)  # on a GPU, two side streams take turns
+        return {0: job}
 
     def _across(self, message: Sequence[Stack], payloads: Sequence[Tensor]) -> Sequence[Tensor]:
         """Exchanges each stack's ``payloads [L, slices, bytes]``. Returns those of its mean, ``[slices, senders, bytes]``."""

@@ -1,6 +1,8 @@
 """The tiles of one message: where their rows lie in the gradients, and how they are read, written, encoded and decoded.
 
-A kernel in C or Triton finds the rows by a table. Plain torch first joins the gradients, and then permutes their chunks.
+A kernel in C or Triton finds the rows by a table. Plain torch first joins the gradients, and then permutes their chunks: runs
+of consecutive entries that each fill one row of a tile.
+
 Gradients are ``[L, entries]``, by their parameters' names, for the L workers of this process.
 """
 

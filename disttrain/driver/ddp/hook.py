@@ -52,7 +52,7 @@ class DDPRoute(GradientRoute):
     """Reduces each bucket of gradients that DDP hands over during backward. The buckets have the same order on every worker.
 
     For each bucket, the hook starts torch's all-reduce, or passes the gradients on to the strategy's lane, which works while
-    backward computes the next ones. A strategy may join buckets, so then all their futures complete with the last job.
+    backward computes the next ones. A strategy may fuse buckets, so with a lane all futures complete with the last job.
     The exposed communication time runs from the last bucket's call, when this worker has nothing left to compute, to the arrival
     of the last mean.
 
@@ -75,7 +75,8 @@ class DDPRoute(GradientRoute):
         self, strategy: Strategy, parameters: Mapping[str, Tensor], ddp: DistributedDataParallel, undo: ExitStack | None = None
     ) -> None:
         assert isinstance(strategy.world, TorchWorld)
-        if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or rounds_of(strategy).group_size > 1:
+        has_replica_groups = rounds_of(strategy).group_size > 1  # as local SGD may, with gradients averaged inside each
+        if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or has_replica_groups:
             refuse_other_accelerators(next(iter(parameters.values())).device)
         self._strategy = strategy
         self._world = strategy.world
@@ -178,7 +179,7 @@ class DDPRoute(GradientRoute):
         """Ends the step's exchange; returns whether there was one."""
         called = self.called
         self.called = False
-        if self._idle_since is not None:
+        if self._idle_since is not None:  # counts the GPU's wait for the means as exposed
             self._world.traffic.stall(self._idle_since, timed_event(self._world.device))
             self._idle_since = None
         return called
@@ -197,7 +198,7 @@ class DDPRoute(GradientRoute):
 
     @property
     def _averaging_world(self) -> TorchWorld:
-        """The workers over which torch averages this step's gradients: this worker's group if it has one, else all."""
+        """The workers over which torch averages this step's gradients: its replica group if local SGD has one, else all."""
         # `rows` lists a group's members in this process, so only this worker's own group has any.
         own_groups = (group for group in rounds_of(self._strategy).gradient_lanes if len(group.rows))
         lane = next(own_groups, self._world)

@@ -15,7 +15,7 @@ from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
 
 class ReduceScatter:
@@ -103,10 +103,10 @@ class ReduceScatter:
 
     def _count(self, buffer: Tensor, group: Any, defers: bool) -> None:
         by_nccl = buffer.is_cuda and "nccl" in dist.get_backend_config(group)
-        scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
+        scatter_bytes = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
         self._baseline.num_bytes += scatter_bytes(buffer.nbytes, group.size())
         if not defers:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._baseline.cast_bytes += 2 * transpose_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
+            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
 
 
 def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:

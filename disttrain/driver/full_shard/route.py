@@ -77,7 +77,7 @@ def _connect(fsdp_group: Any, config: InGroupsConfig, traffic: Traffic, seed: in
     world = TorchWorld(group, traffic=traffic, device=exchange_device(fsdp_group.device))
     spans_hosts = traffic.spans_hosts
     handshake_for_attach(world, None, config, steps=None, seed=seed)
-    traffic.spans_hosts |= spans_hosts  # another of the module's groups may
+    traffic.spans_hosts |= spans_hosts  # an earlier FSDP group may span hosts, even if this one does not
     with users_mistakes(f"strategy {config.name}: "):
         config.check_world(world.size)
     if processes_per_host(world, config) == world.size:

@@ -28,7 +28,7 @@ from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.messages import RowOfShards
 from disttrain.strategies.full_shard.weights import WeightCopy
-from disttrain.worlds.traffic import transpose_wire_bytes
+from disttrain.worlds.traffic import all_to_all_wire_bytes
 
 COMPARED_ENTRIES = 4
 """So many entries of each shard show that FSDP's buffer has the layout that we expect."""
@@ -162,7 +162,7 @@ class _AllGather:
         if group is not fsdp.process_group_of(self._fsdp_group):  # reshard_after_forward has left the weights in a smaller group
             return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
-        sent_by_fsdp = transpose_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
+        sent_by_fsdp = all_to_all_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
         self._gathered.baseline.num_bytes += sent_by_fsdp
         self._gathered.check_before(self)
         if not fsdp.gathers_plain_tensors(self._fsdp_group):

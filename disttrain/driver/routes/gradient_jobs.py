@@ -23,7 +23,8 @@ LEAST_ENTRIES = 2**18
 
 def least_entries(layout: Layout) -> int:
     """Returns how many entries of gradients are collected for a job. Each job costs host time and kernel launches."""
-    return max(LEAST_ENTRIES, layout.d // MOST_JOBS)
+    all_entries = layout.d
+    return max(LEAST_ENTRIES, all_entries // MOST_JOBS)
 
 
 class GradientJobs:
@@ -48,7 +49,8 @@ class GradientJobs:
         self._collected: list[tuple[ParameterSlice | None, Tensor]] = []  # the gradients for the next job
         self._collected_entries = 0
         self._copies: list[tuple[Tensor, Tensor]] = []  # of gradients that are not contiguous; only jobs use this list
-        if is_whole_pass and lane.runs_inline and isinstance(strategy, ReducesInPlace):
+        is_without_a_thread = lane.runs_inline  # as under nccl
+        if is_whole_pass and is_without_a_thread and isinstance(strategy, ReducesInPlace):
             strategy.before_the_first_job()
 
     def add(self, params: Sequence[ParameterSlice | None], gradients: Sequence[Tensor]) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.worlds.shards import COUNTED
-from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -26,7 +26,7 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
     COUNTED[group] = traffic  # our other collectives over this group look it up there
     by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config(group)
     # gloo's reduce-scatter is an all-reduce of which it keeps a part; the kernel counts as many bytes.
-    scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes
+    scatter_bytes = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes
     for part in fsdp_modules_of(module):
         gather = _Rounded if rounded and part is not module else _Counted
         part.set_custom_all_gather(gather(traffic, _all_gather, all_gather_wire_bytes))

@@ -15,7 +15,7 @@ from torch import nn
 from disttrain.core.wrapping import wrapped
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.sharded.counting import fsdp_groups_of
-from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
 replacing_meshes: list[Any] = []
 """The hybrid meshes that disttrain has given to FSDP in place of a mesh of all processes."""
@@ -44,7 +44,7 @@ def _gather(own: BaselineTraffic, group: Any, original: Callable[..., None], /, 
     if not was_under_way and group._all_gather_result is not None:
         weights = [each.sharded_param for each in group.fsdp_params]
         whole_bytes = sum(each.numel() * (group.mp_policy.param_dtype or each.dtype).itemsize for each in weights)
-        own.num_bytes += transpose_wire_bytes(whole_bytes, group.mesh_info.mesh.size())
+        own.num_bytes += all_to_all_wire_bytes(whole_bytes, group.mesh_info.mesh.size())
 
 
 def _reduce(own: BaselineTraffic, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -60,7 +60,7 @@ def _count_a_reduction(own: BaselineTraffic, group: Any) -> None:
     gradient_bytes = sum(each.numel() * (policy.reduce_dtype or policy.param_dtype or each.dtype).itemsize for each in weights)
     if _was_over_all_processes(group):
         by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config()
-        scatter_bytes = transpose_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
+        scatter_bytes = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
         own.num_bytes += scatter_bytes(gradient_bytes, mesh.size())
     elif group.all_reduce_grads:
         own.num_bytes += all_reduce_wire_bytes(gradient_bytes, mesh.size(0))

@@ -131,7 +131,7 @@ class WeightCopy:
         self._checksums.compare()
         written = self._checksums.have_changed.clone()
         self._checksums.have_changed.zero_()
-        if self._are_finite:  # one weight that is not finite spoils its whole message
+        if self._are_finite:  # one weight that is not finite spoils its message, and then all shards are sent exactly
             written |= ~torch.cat(self._are_finite).all().to(written.device)
             self._are_finite = []
         return written

@@ -11,7 +11,7 @@ from disttrain.tools.planning.choice import Forecast, ForecastInputs
 from disttrain.tools.planning.full_shard import forecasts_of_a_full_shard, memory_under_a_full_shard, with_seconds
 from disttrain.tools.planning.memory import MemoryEstimate, MemoryItem
 from disttrain.training.builtin_loop.footprint import divided
-from disttrain.worlds.traffic import all_reduce_wire_bytes, transpose_wire_bytes
+from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
 ENTRY_BYTES = 2
 ALONE = "ddp: DeepSpeed alone"
@@ -33,7 +33,7 @@ def _alone_with_whole_models(stage: int, situation: ForecastInputs) -> Forecast:
     size = len(situation.workers) * situation.devices
     rate = situation.link.bytes_per_second
     reduced = all_reduce_wire_bytes(ENTRY_BYTES * situation.layout.numel, size)
-    gathered = transpose_wire_bytes(ENTRY_BYTES * situation.layout.numel, size)
+    gathered = all_to_all_wire_bytes(ENTRY_BYTES * situation.layout.numel, size)
     reductions = situation.passes if stage == 2 else 1
     backward = situation.backward_share * situation.compute_seconds / situation.passes
     waiting = reductions * max(0.0, reduced / rate - backward) + gathered / rate
