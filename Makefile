@@ -14,9 +14,9 @@ quickstart: .venv/ready
 
 # Most tests wait for processes: three files at a time keep two cores busy. They keep the order of tests/durations.py.
 IN_PARALLEL := --numprocesses 3 --dist loadfile --no-loadscope-reorder
-# tests/tiers.py says which test is in which tier.
+# tests/tiers.py says which test is in which tier. Each process needs half a minute to start, so this has at most one for each core.
 test: .venv/ready-dev
-	$(BIN)/pytest -m quick $(IN_PARALLEL)
+	$(BIN)/pytest -m quick $(IN_PARALLEL) --numprocesses logical --maxprocesses 3
 
 test-medium: .venv/ready-dev
 	$(BIN)/pytest -m medium $(IN_PARALLEL) tests/$(AREA)

@@ -1,23 +1,15 @@
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given, strategies as st
 
 from tests.durations import CHOSEN, STORED, name_of
 from tests.tiers import BUDGET_SECONDS, CHEAP_SECONDS, COLLECTED, quick_seconds, tier_of
 
-SECONDS = {"a.py::cheap": 0.1, "a.py::costly": 5, "tests/compression/a.py::costly": 7, "tests/optim/test_cosmos.py": 3}
+SECONDS = {"a.py::cheap": 0.04, "a.py::costly": 5, "tests/optim/test_cosmos.py": 3}
 
 
-@given(st.none())
-def a_property(_):
-    pass
-
-
-def item(nodeid, marker=None, fixtures=(), function=None):
-    return SimpleNamespace(
-        nodeid=nodeid, get_closest_marker=lambda name: name == marker, fixturenames=fixtures, function=function
-    )
+def item(nodeid, marker=None, fixtures=()):
+    return SimpleNamespace(nodeid=nodeid, get_closest_marker=lambda name: name == marker, fixturenames=fixtures)
 
 
 @pytest.fixture
@@ -49,9 +41,6 @@ def test_every_chosen_test_is_measured():
         (item("a.py::new", fixtures=["workers", "server"]), "medium"),
         (item("a.py::cheap", "slow"), "slow"),
         (item("a.py::cheap", "timed"), "slow"),
-        (item("a.py::costly", function=a_property), "medium"),
-        (item("tests/compression/a.py::costly"), "medium"),
-        (item("tests/compression/a.py::costly", function=a_property), "quick"),
         (item("tests/optim/test_cosmos.py::any", fixtures=["server"]), "quick"),
     ],
 )
@@ -61,4 +50,4 @@ def test_the_rule_of_tiers(test, tier):
 
 def test_the_budget_counts_each_quick_function_once_and_new_ones_too():
     names = ["a.py::cheap[1]", "a.py::cheap[2]", "a.py::costly", "a.py::new", "tests/optim/test_cosmos.py::any"]
-    assert quick_seconds(map(item, names), SECONDS) == pytest.approx(0.1 + CHEAP_SECONDS + 3)
+    assert quick_seconds(map(item, names), SECONDS) == pytest.approx(0.04 + CHEAP_SECONDS + 3)

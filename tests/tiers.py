@@ -1,7 +1,7 @@
 """Gives each test the marker of its tier. The first rule that applies decides:
 
 1. A test with the marker ``slow`` or ``timed`` is *slow*.
-2. The tests in `chosen.txt` and the properties of compressors are *quick*.
+2. The tests in `chosen.txt` are *quick*.
 3. A function is *medium* if it uses the kit's processes, or if all its cases together have taken more than ``CHEAP_SECONDS``.
 4. All other tests are *quick*, also those that were never measured.
 
@@ -13,9 +13,9 @@ from hypothesis import is_hypothesis_test, settings
 
 from tests.durations import CHOSEN, STORED, file_of, measured, name_of
 
-CHEAP_SECONDS = 0.1
+CHEAP_SECONDS = 0.05
 BUDGET_SECONDS = 420
-"""For all quick tests. Three processes share them, and each needs up to 50 seconds more to start and end."""
+"""For all quick tests. Two or three processes share them, and each needs up to 50 seconds more to start and end."""
 FEWEST_EXAMPLES = 10
 COLLECTED = pytest.StashKey[list]()
 """All collected tests, before those of other tiers are deselected."""
@@ -33,7 +33,7 @@ def tier_of(item, stored):
     if item.get_closest_marker("slow") or item.get_closest_marker("timed"):
         return "slow"
     name = name_of(item.nodeid)
-    if name in CHOSEN or is_property_of_compressors(item):
+    if name in CHOSEN:
         return "quick"
     if "server" in item.fixturenames or stored.get(name, 0) > CHEAP_SECONDS:
         return "medium"

@@ -8,7 +8,7 @@ time. As soon as all of a message's gradients are there, it passes three stages:
 3. The processes gather the results, and write them over the gradients.
 
 A message's third stage waits until the next message has begun its second. So the link stays busy while a host works inside, and a
-GPU compresses one message while another is on the link.
+GPU compresses one message while another is on the link. In shapes, L counts this process's workers: one, unless simulated.
 """
 
 from abc import ABC, abstractmethod

@@ -6,7 +6,7 @@ The three settings use the quantizer ``row_column``. It cuts matrices into small
 column of a tile a scale.
 
 Backward passes a step's gradients to ``reduce_in_place``, some parameters at a time. A ``GroupedMean`` fuses them into a few
-messages. If a host has several workers, it averages them first, and each of its processes sends a part (`in_groups.py`).
+messages. Each of several hosts averages its own workers first, and each of its processes sends a part (`in_groups.py`).
 Gradients that are not finite never enter the error feedback.
 
 In two other cases, a ``CompressedMean`` sends each parameter by itself: if a hub or another process passes the messages on, and
@@ -14,6 +14,8 @@ if a host's only worker has another compressor.
 
 Among many senders, an exchange has two phases, like a reduce-scatter and an all-gather. Each sender is then the server of one
 slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/reducers.py`.
+
+A gradient is ``[L, entries]``, where L counts this process's workers: one, unless they are simulated.
 
 Checkpoints call the methods under "states": see `roles.py`.
 """
@@ -78,8 +80,9 @@ class _Exchanged(NamedTuple):
 class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, InGroups):
     """Averages compressed gradients in every step, with error feedback if the config has a rule for it.
 
-    Under DDP, FSDP and a delay, the methods that reduce run on the gradient lane, one portion after another. All other methods
-    run in the training loop's thread, when no such job is left. So no lock is needed.
+    Under DDP, FSDP and a delay, the methods that reduce run on the gradient lane, one portion after another. ``settle`` may
+    run there too, or in DDP's hook before a pass's first job. All other methods run in the training loop's thread, when no such
+    job is left. So no lock is needed.
     """
 
     temporary_copies = 4.0
@@ -394,7 +397,7 @@ class CompressedConfig(CompressedMeanConfig, InGroupsConfig, FollowingDefaults):
 
 @strategies.register
 class QuantizedConfig(CompressedConfig):
-    """Gradients are averaged in every step, and sent in four bits or fewer. It needs next to no memory."""
+    """Gradients are averaged in every step, and sent in four bits or fewer. Under DDP, it needs next to no memory."""
 
     name: Literal["quantized"] = "quantized"  # type: ignore[assignment]
     bits: Literal[1, 2, 3, 4] = 4

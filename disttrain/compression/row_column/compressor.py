@@ -2,7 +2,7 @@
 
 With one scale for a block, small rows and columns get the rounding noise of large ones, which Adam and Muon then scale up to full
 steps. Here each row is divided by its norm, and then each column by its own. The entries are rounded to evenly spaced levels that
-suit a normal distribution. Last, each row's scale is fitted by least squares, so the error is shorter than the row.
+suit a normal distribution. Last, each row's scale is fitted by least squares, so the error has a smaller norm than the row.
 
 Rows and columns of zeros have the scale zero. A row with other zeros shifts its levels, so that zero is one of them.
 Rows whose squares overflow count as not finite, as they do when gradients are clipped.

@@ -1,8 +1,8 @@
 """Averages compressed gradients without a copy of them, for a process that keeps no state and sends all that it has.
 
-That is ``quantized`` in four bits, for a host's only worker, or for a model that FSDP shards inside each host. A message is
-encoded straight from the gradients, and the mean is decoded straight into them. The result has the bits that the general way of
-`grouped_mean.py` gives.
+That is ``quantized`` in four bits, for a worker that is in no group of its host, or for a model that FSDP shards inside each
+host. A message is encoded straight from the gradients, and the mean is decoded straight into them. The result is bitwise that of
+the general way in `grouped_mean.py`.
 
 With few workers, each gathers all payloads. With more, each averages the workers' payloads of one slice of the message, and all
 gather these means, compressed again.

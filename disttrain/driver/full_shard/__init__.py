@@ -2,8 +2,9 @@
 
 `one_mesh.py` chooses this route, and `route.py` builds it. It then runs inside FSDP's own hooks, for each ``FSDPParamGroup``:
 
-1. In forward, FSDP calls the all-gather of `weights.py`. ``FullShard.all_gather_`` first updates this host's copy of the weights,
-   if a step has changed them, and then gathers inside the host. Backward's all-gather finds the copy up to date.
+1. In forward, FSDP calls the all-gather of `weights.py`. In a pass's first, all processes agree on which shards have changed, by
+   ``FullShard.check``. ``FullShard.all_gather_`` updates this host's copy of those, and then gathers inside the host. Backward's
+   all-gather finds the copy up to date.
 2. In backward, FSDP calls the reduce-scatter of `gradients.py`. ``FullShard.reduce_scatter_`` adds inside the host, and sends the
    compressed sums to the other hosts.
 3. After the optimizer's step, `weights.py` marks the shards whose copies are stale. `steps.py` registers the hooks for that.

@@ -1,7 +1,7 @@
 """Hands the gradients of a backward pass to a strategy as they appear, so that their exchange overlaps with backward.
 
-The hooks of DDP and FSDP add gradients here. Once there are enough, a job overwrites them by the workers' means. Jobs run in
-order, in the background queue of the strategy's communicator, its ``Lane``.
+The hooks of DDP and FSDP add gradients here. Once there are enough, a job begins to replace them by the workers' means. Jobs run
+in order, in the background queue of the strategy's communicator, its ``Lane``.
 """
 
 from collections.abc import Sequence

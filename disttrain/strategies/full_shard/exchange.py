@@ -4,8 +4,8 @@ The library gathers and reduces some parameters together, such as a layer's. For
 a ``GradientBucket``. It calls :meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each copy, and
 :meth:`FullShard.reduce_scatter_` for each bucket.
 
-All of these block the caller. On a GPU, ``check`` synchronizes. The two collectives run on the caller's stream (``Lane.run``), so
-they overlap with computing wherever the library's own would.
+On a CPU, all of these block. On a GPU, only ``check`` synchronizes. The two collectives are queued on the caller's stream
+(``Lane.run``), so they overlap with computing wherever the library's own would.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence

@@ -64,7 +64,7 @@ class HostGroups:
 
     def all_to_all(self, rows: Tensor) -> Tensor:
         """Sends each other host its row of ``rows [H - 1, b]``, and returns the rows that they have for this process."""
-        with_own = torch.cat([rows[: self.host], rows[:1], rows[self.host :]])  # the row for this host is not sent
+        with_own = torch.cat([rows[: self.host], rows[:1], rows[self.host :]])  # a placeholder for this host, which is not sent
         return self.without_own(self.across.transpose(with_own[None])[0])
 
     def without_own(self, rows: Tensor) -> Tensor:
