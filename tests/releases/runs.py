@@ -41,6 +41,11 @@ ON_TWO_HOSTS = {
     for name, strategy in BETWEEN_HOSTS.items()
 }
 """Each host has two workers."""
+ON_TWO_HOSTS["full_shard_econtrol"] = ODD_SHAPES | {
+    "strategy": {"name": "econtrol"},
+    "training": COMMON["training"] | {"shares": "equal", "pace": "equal", "sharding": "full"},
+    "checkpoint": {"every": STOP},  # a save makes the copy of the weights exact, so the run without a stop must save there too
+}
 
 RUNS = {
     "text": TEXT | {"schedule": {"name": "wsd"}},
@@ -60,6 +65,7 @@ RUNS = {
     "auto": SMOOTH | {"strategy": {"name": "auto", "link": "100kbit", "step_time": "50ms"}},
     "uneven": SMOOTH | {"training": COMMON["training"] | UNEVEN, "strategy": {"name": "thin_link", "period": 4}},
     "econtrol": SMOOTH | {"strategy": {"name": "econtrol", "delay": 1, "delay_after": 4}},
+    "quantized": SMOOTH | {"strategy": {"name": "quantized", "bits": 2}},
     "co2_with_progress": SMOOTH | {"strategy": {"name": "co2", "keeps_progress": True, "fits_link": False, "period": 4}},
     "gossip": SMOOTH | {"strategy": {"name": "gossip"}},
     "fedamd": federated(algorithm={"name": "fedamd"}) | {"model": SMOOTH["model"] | {"norm": "batch"}},
