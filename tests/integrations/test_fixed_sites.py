@@ -188,7 +188,7 @@ def refusals(world):
         "differ in the first weights.*set one seed": lambda: Loop(TWO_BY_TWO, seed=site).train([0]),
         "differ in the first weights": lambda: Loop(TWO_BY_TWO, seed=site).result([]),
         "differ in the steps made": resumed_in_one_site,
-        "auto has nobody to exchange with: shard inside each host.*join=LINE": lambda: attach(mesh_of(4), "auto"),
+        "auto needs a model on each host: shard inside each host.*join=LINE": lambda: attach(mesh_of(4), "auto"),
         "warmup_steps=2 needs whole models": lambda: attach(mesh_of(2, 2)["b"], "diloco", warmup_steps=2),
         "differ in strategy.period": lambda: attach(mesh_of(2, 2)["b"], "diloco", period=2 + site),
         "loaded in the middle": lambda: in_the_middle(lambda loop: loop.load(0.0), [2]),

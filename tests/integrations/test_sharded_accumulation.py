@@ -1,6 +1,8 @@
 """Through every entry point, sharded hosts send a step's gradients once, in the last of four backward passes."""
 
 import os
+from collections import Counter
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -9,9 +11,10 @@ from torch.utils.data import DataLoader
 import disttrain
 from disttrain.core.dtensors import is_sharded
 from disttrain.driver.sharded.shard_gradients import FSDPRoute
+from disttrain.strategies.full_shard.gradients import GradientBucket
 from tests.integrations.fixed_sites import sharded
 from tests.integrations.hosts import quiet, rank
-from tests.integrations.sharded_trainers import let_accelerate_shard_on_cpus
+from tests.integrations.sharded_trainers import let_accelerate_shard_on_cpus, on_hosts_of
 from tests.integrations.sites import loss_of, network
 from tests.integrations.trainers import trainer
 from tests.optim.sharded_modules import mesh_of
@@ -55,6 +58,11 @@ def by_trainer(folder):
     each.train()
 
 
+def by_trainer_on_a_hybrid_mesh(folder):
+    with patch("disttrain.trainers.transformers_trainer.hooks.why_inside_hosts", lambda *_: "a checkpoint has that mesh"):
+        by_trainer(folder)
+
+
 def by_lightning(folder):
     import lightning
     from lightning.pytorch.strategies import ModelParallelStrategy
@@ -95,6 +103,21 @@ def passes_and_exchanges(train, folder):
 
 @pytest.mark.slow
 @pytest.mark.new_processes
-@pytest.mark.parametrize("train", [by_config, by_run, by_trainer, by_lightning])
+@pytest.mark.parametrize("train", [by_config, by_run, by_trainer_on_a_hybrid_mesh, by_lightning])
 def test_the_exchange_ends_with_the_last_backward_pass_and_the_step_makes_none(launched, tmp_path, train):
     assert set(launched(4, passes_and_exchanges, train, tmp_path)) == {("b" * PASSES + "es") * STEPS}
+
+
+def sendings_of_each_bucket(folder):
+    on_hosts_of(2)
+    with patch.object(GradientBucket, "add_received_", autospec=True, side_effect=GradientBucket.add_received_) as sending:
+        by_trainer(folder)
+    names = [call.args[0].shards[0].name for call in sending.call_args_list]
+    return Counter(name for name in names if "of block" in name)  # the check at the start has a bucket of its own
+
+
+@pytest.mark.slow
+@pytest.mark.new_processes
+def test_a_trainers_full_shard_sends_each_bucket_once_in_a_step(launched, tmp_path):
+    for counts in launched(4, sendings_of_each_bucket, tmp_path):
+        assert set(counts.values()) == {STEPS}
