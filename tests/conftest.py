@@ -75,12 +75,13 @@ def pytest_xdist_setupnodes() -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     gc.freeze()
     for item in items:
         if {"workers", "launched", "elastic"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.multiprocess)
-        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+        is_slow = item.get_closest_marker("slow") or config.getoption("--all-examples")  # four times as many as usual
+        if is_slow and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
 
 

@@ -93,6 +93,7 @@ def after_an_exception(folder):
         with pytest.raises(KeyboardInterrupt):
             trained(each)
         assert torch.distributed.all_gather is collective
+        torch.distributed.barrier()  # the first worker may still be writing the checkpoint, since steps do not wait for it
         each.train(resume_from_checkpoint=checkpoint)
         digests.append(digest(each.model))
     return digests
