@@ -118,6 +118,8 @@ CASES = {
     "reduced in bfloat16": ({"reduce_dtype": torch.bfloat16}, {}),
     "zeros": ({}, {"scale": 0.0}),
 }
+if torch.__version__ < "2.13":  # FSDP itself may then ask gloo to multiply in this reduction
+    del CASES["by the size of a host"]
 
 
 def beside_torch(world, door):

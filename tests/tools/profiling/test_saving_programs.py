@@ -4,9 +4,11 @@ import json
 import random
 import runpy
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from tests.launch.launchers import finished
 from tests.tools.plain_programs import ONE_HOST
@@ -73,6 +75,7 @@ def test_drawn_programs_lose_no_checkpoint(seed):
     assert [resumed_step(habit) for habit in habits] == [20] * len(habits)
 
 
+@pytest.mark.skipif(Version(version("transformers")).major < 5, reason="by itself, transformers 4 cannot resume on several CPUs")
 @pytest.mark.parametrize(("limit", "every", "report"), [(2, 10, "none"), pytest.param(1, 7, "wandb", marks=pytest.mark.slow)])
 def test_a_trainer_that_rotates_its_checkpoints_loses_none(limit, every, report, monkeypatch, capsys):
     def train_here(steps):
