@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
@@ -93,6 +94,8 @@ class Dispatch(TorchDispatchMode):
             if not _needs_only_shards(function, args):
                 return NotImplemented  # DTensor comes back with operations on its shards
             args, kwargs = tree_map_only(DTensor, lambda each: each._local_tensor, (args, kwargs))
+        if AsyncCollectiveTensor in types:  # an older torch wraps a collective's result, for which nobody needs to wait here
+            args, kwargs = tree_map_only(AsyncCollectiveTensor, lambda each: each.elem, (args, kwargs))
         if torch._C._get_dispatch_mode(_FAKE) is not None:  # DTensor looks for the shapes of results
             return function(*args, **kwargs)
         if function.namespace == "_c10d_functional":
