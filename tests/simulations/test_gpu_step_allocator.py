@@ -14,7 +14,7 @@ from tests.reference import caching_allocator as reference
 HEADER = Path(torch.__file__).parent / "include/c10/core/AllocatorConfig.h"
 
 
-@pytest.mark.skipif(not HEADER.exists(), reason="this torch comes without the header")
+@pytest.mark.skipif(not HEADER.exists() or "kMinBlockSize" not in HEADER.read_text(), reason="this torch's headers lack them")
 def test_the_sizes_are_those_of_the_installed_torch():
     found = re.findall(r"\b(k[A-Z]\w+|large_segment_size_)(?: = |\{)(\d+)", HEADER.read_text())
     sizes = {name: int(size) for name, size in found}
