@@ -66,7 +66,7 @@ def test_a_site_has_no_more_objects_after_many_rounds(line, settings):  # noqa: 
     early, middle, late = (objects_after(20 + number * rounds) for number in range(3))
     grown = (middle - early) & (late - middle)  # a cache of Python's may grow once
     site.exchange.finish()
-    assert {kind: count for kind, count in grown.items() if count >= rounds} == {}
+    assert {kind: count for kind, count in grown.items() if count >= rounds} == {}, f"the threads are {threading.enumerate()}"
 
 
 # --- sharded sites ---------------------------------------------------------------------------------------------------
