@@ -29,6 +29,8 @@ class Pair:
         self.budget, self.step_seconds, self.seconds, self.told = budget, STEP_SECONDS, 0.0, []
         self.world = StackedWorld(workers)
         self.world.traffic.add = self._send
+        self.world.traffic.has_waited = lambda *_: None  # the real time of jobs must not mix with this clock's
+        self.world.traffic.compression.within = lambda *_: 0.0
         torch.manual_seed(0)
         self.replicas = Replicas(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))), workers)
         self.strategy = (config or AutoConfig()).build()
