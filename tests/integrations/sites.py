@@ -21,8 +21,12 @@ STEPS = 64
 
 @pytest.fixture
 def line(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    text, shared = joining.new_line(str(tmp_path / "store")).text(), MemoryObjects()
+    return line_in_memory(tmp_path, monkeypatch)
+
+
+def line_in_memory(folder, monkeypatch):
+    monkeypatch.chdir(folder)
+    text, shared = joining.new_line(str(folder / "store")).text(), MemoryObjects()
     monkeypatch.setattr(joining, "open_store", lambda _: MemoryStore(shared))
     monkeypatch.setattr(Auto, "fewest_steps_to_refine", 0)  # these short runs stand for long ones
     return text

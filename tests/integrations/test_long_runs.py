@@ -24,7 +24,7 @@ from disttrain.worlds.world import LaneThread
 from tests.hub.store.memory import MemoryObjects, MemoryStore
 from tests.integrations.hosts import llama, tokens
 from tests.integrations.site_processes import as_a_site, ask_to_stop
-from tests.integrations.sites import Site, line, loss_of, network  # noqa: F401
+from tests.integrations.sites import Site, line, line_in_memory, loss_of, network  # noqa: F401
 from tests.optim.sharded_modules import mesh_of
 from tests.waiting import wait_until
 
@@ -44,6 +44,28 @@ def test_a_lane_has_a_thread_only_while_it_has_jobs(line, monkeypatch):  # noqa:
     wait_until(lambda: set(threading.enumerate()) <= before, seconds=20)
 
 
+COUNTED_ROUNDS = 50
+
+
+def objects_that_grow(folder, settings):
+    """Returns by how many the objects of each type have grown in both of two periods."""
+    as_a_site()
+    with pytest.MonkeyPatch.context() as patch:
+        site = Site(line_in_memory(folder, patch), "north", steps=10**6, **settings)
+        early, middle, late = (objects_after(site, 20 + number * COUNTED_ROUNDS) for number in range(3))
+        site.exchange.finish()
+    return (middle - early) & (late - middle)  # a cache of Python's may grow once
+
+
+def objects_after(site, last_round):
+    while site.world.log.last.number < last_round:
+        site.make_step()
+        site.exchange.validated(1.0, 10)
+    site.exchange.attached.settle()
+    gc.collect()
+    return Counter([type(each).__name__ for each in gc.get_objects()])
+
+
 @pytest.mark.parametrize(
     "settings",
     [
@@ -52,21 +74,11 @@ def test_a_lane_has_a_thread_only_while_it_has_jobs(line, monkeypatch):  # noqa:
         pytest.param({"strategy": "auto", "pace": "auto"}, marks=pytest.mark.slow),
     ],
 )
-def test_a_site_has_no_more_objects_after_many_rounds(line, settings):  # noqa: F811
-    site, rounds = Site(line, "north", steps=10**6, **settings), 50
-
-    def objects_after(last_round):
-        while site.world.log.last.number < last_round:
-            site.make_step()
-            site.exchange.validated(1.0, 10)
-        site.exchange.attached.settle()
-        gc.collect()
-        return Counter([type(each).__name__ for each in gc.get_objects()])
-
-    early, middle, late = (objects_after(20 + number * rounds) for number in range(3))
-    grown = (middle - early) & (late - middle)  # a cache of Python's may grow once
-    site.exchange.finish()
-    assert {kind: count for kind, count in grown.items() if count >= rounds} == {}, f"the threads are {threading.enumerate()}"
+@pytest.mark.new_processes
+def test_a_site_has_no_more_objects_after_many_rounds(launched, tmp_path, settings):
+    """It counts all objects of a process. In that of the tests, earlier tests' threads may still be retrying a lost hub."""
+    (grown,) = launched(1, objects_that_grow, tmp_path, settings, timeout=120)
+    assert {kind: count for kind, count in grown.items() if count >= COUNTED_ROUNDS} == {}
 
 
 # --- sharded sites ---------------------------------------------------------------------------------------------------
