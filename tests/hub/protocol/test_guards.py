@@ -5,6 +5,7 @@ import math
 import pytest
 from hypothesis import given, strategies as st
 
+from disttrain.core.norms import scale_of
 from disttrain.hub.protocol import guards, rules
 from disttrain.hub.protocol.messages import Contribution, Progress, Record, Validation
 from disttrain.hub.protocol.notices import Notices
@@ -75,7 +76,7 @@ def test_the_last_exchanges_have_no_steps_and_are_judged_too():
 
 
 def test_weights_of_zeros_have_a_usual_scale():
-    lora_b = guards.scale_of(0.0, 10_000)
+    lora_b = scale_of(0.0, 10_000)
     assert refused_in([[8 * 1e-3 * 100]], lora_b) == [[]]  # 8 steps of Adam in one direction
     assert refused_in([[8 * 1.0 * 100]], lora_b) == [[0]]
 
