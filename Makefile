@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-medium test-triton test-deepspeed test-slow test-slow-deepspeed test-newest test-oldest same-results lint docs reference bench clean
+.PHONY: quickstart test test-medium test-triton test-deepspeed test-ray test-slow test-slow-deepspeed test-newest test-oldest same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -49,10 +49,15 @@ test-oldest:
 	.venv-oldest/bin/pip install --quiet --constraint .venv-oldest/floors.txt --editable '.[dev]'
 	.venv-oldest/bin/pytest $(IN_PARALLEL)
 
+# A head of Ray asks the clouds' metadata addresses. tests/offline_ray/ takes that call out, and only the loopback exists here.
+test-ray: .venv/ready-dev
+	PYTHONPATH=$(CURDIR)/tests/offline_ray/startup unshare --map-root-user --net \
+		sh -c 'ip link set lo up && $(BIN)/pytest -m ray tests/$(AREA); status=$$?; test $$status = 5 || exit $$status'
+
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
-test-slow: .venv/ready-dev $(if $(filter-out zero,$(AREA)),,test-slow-deepspeed)
-	$(BIN)/pytest -m '(slow or hypothesis) and not timed' --all-examples $(IN_PARALLEL) tests/$(AREA); \
+test-slow: .venv/ready-dev test-ray $(if $(filter-out zero,$(AREA)),,test-slow-deepspeed)
+	$(BIN)/pytest -m '(slow or hypothesis) and not timed and not ray' --all-examples $(IN_PARALLEL) tests/$(AREA); \
 	status=$$?; $(BIN)/pytest -m timed tests/$(AREA) || test $$? = 5 && exit $$status
 
 # Small trainings must end bitwise as they do at the commit BASE.

@@ -34,7 +34,9 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 pytest.register_assert_rewrite(  # so that the assertions of helpers show their values too
     "tests.failed_workers", *(f"tests.{path.parent.name}" for path in Path(__file__).parent.glob("*/__init__.py"))
 )
-pytest_plugins = ["tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic", "tests.releases.archives"]
+pytest_plugins = [
+    "tests.durations", "tests.tiers", "tests.kit", "tests.parity", "tests.elastic", "tests.releases.archives", "tests.offline_ray"
+]  # fmt: skip
 
 
 @pytest.fixture
@@ -80,6 +82,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if {"workers", "launched", "elastic"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.multiprocess)
+        if item.get_closest_marker("ray"):
+            item.add_marker(pytest.mark.slow)
         is_slow = item.get_closest_marker("slow") or config.getoption("--all-examples")  # four times as many as usual
         if is_slow and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))

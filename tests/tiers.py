@@ -1,6 +1,6 @@
 """Gives each test the marker of its tier. The first rule that applies decides:
 
-1. A test with the marker ``slow`` or ``timed`` is *slow*.
+1. A test with the marker ``slow``, ``timed`` or ``ray`` is *slow*.
 2. The tests in `chosen.txt` are *quick*.
 3. A function is *medium* if it uses the kit's processes, or if all its cases together have taken more than ``CHEAP_SECONDS``.
 4. All other tests are *quick*, also those that were never measured.
@@ -30,7 +30,7 @@ def is_property_of_compressors(item):
 
 
 def tier_of(item, stored):
-    if item.get_closest_marker("slow") or item.get_closest_marker("timed"):
+    if any(map(item.get_closest_marker, ("slow", "timed", "ray"))):
         return "slow"
     name = name_of(item.nodeid)
     if name in CHOSEN:

@@ -31,8 +31,7 @@ from tests.federated.states import equal
 from tests.simulation.commands import CONFIG, algorithm, federate
 from tests.training.small_run import summary_of
 
-# Importing Ray takes every process seconds.
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray")]
+pytestmark = [pytest.mark.ray, pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray")]
 ALGORITHMS = [
     FedAvg(),
     SCAFCOM(compressor=compressors["top_k"](ratio=0.2)),
@@ -94,7 +93,6 @@ def test_a_block_whose_process_dies_too_often_is_lost(problem, fault, monkeypatc
     torch.testing.assert_close(fed.server["c"], fed.kept["control"].mean(0))
 
 
-@pytest.mark.slow
 def test_a_client_that_never_answers_is_dropped_at_the_deadline_and_nothing_hangs(problem, fault):
     fed = run(on_ray(problem, 1), 1)
     cohort = fed.config.participation.cohort(fed.clients, fed.sizes, 11, 1, 1)
@@ -210,7 +208,6 @@ def gone(mark):
     return not descendants(mark)
 
 
-@pytest.mark.slow
 def test_ctrl_c_saves_and_leaves_no_process(config, tmp_path):
     with running(config, tmp_path / "run") as (process, mark):
         process.send_signal(signal.SIGINT)
@@ -219,7 +216,6 @@ def test_ctrl_c_saves_and_leaves_no_process(config, tmp_path):
     assert summary_of(tmp_path / "run")["status"] == "stopped"
 
 
-@pytest.mark.slow
 def test_a_killed_driver_leaves_no_process(config, tmp_path):
     with running(config, tmp_path / "run") as (process, mark):
         process.kill()
@@ -227,7 +223,6 @@ def test_a_killed_driver_leaves_no_process(config, tmp_path):
         assert gone(mark)
 
 
-@pytest.mark.slow
 def test_a_ray_that_dies_ends_the_run(config, tmp_path):
     with running(config, tmp_path / "run") as (process, mark):
         raylet = [pid for pid in descendants(mark) if "raylet/raylet" in Path(f"/proc/{pid}/cmdline").read_text()]
@@ -236,7 +231,6 @@ def test_a_ray_that_dies_ends_the_run(config, tmp_path):
         assert gone(mark)
 
 
-@pytest.mark.slow
 def test_a_cluster_that_was_there_before_is_joined_and_left_running(config, tmp_path):
     """Ray's own command starts it, and the run is the same as in one process."""
     ray = str(Path(sys.executable).with_name("ray"))

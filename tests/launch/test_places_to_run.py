@@ -136,7 +136,7 @@ def test_two_notebooks_end_with_one_adapter(tmp_path, small):
     assert any(tensor.any() for name, tensor in one.items() if "lora_B" in name)
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_ray_trains_workers_learn_with_a_fraction_of_ddps_bytes(tmp_path, monkeypatch):
     pytest.importorskip("ray.train.torch")
     monkeypatch.chdir(tmp_path)

@@ -30,7 +30,7 @@ def place(node, *gpus):
     return RayPlacement(node, f"10.0.0.{node}", gpus)
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_ray_leads_to_torchruns_weights(launched, tmp_path):
     pytest.importorskip("ray")
     config, options = write_config(tmp_path), STRATEGIES["co2"]
@@ -41,7 +41,7 @@ def test_ray_leads_to_torchruns_weights(launched, tmp_path):
     assert digest(tmp_path / "ray") == summary["weights_sha256"]
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_an_actor_that_raises_ends_all_in_45_seconds_with_rank_and_reason(tmp_path):
     run = Launched([*RAY, write_broken_config(tmp_path), f"run.directory={tmp_path / 'run'}"])
     deadline = time.monotonic() + 200
@@ -54,7 +54,7 @@ def test_an_actor_that_raises_ends_all_in_45_seconds_with_rank_and_reason(tmp_pa
     run.assert_nothing_is_left()
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_an_actor_that_is_killed_ends_all_with_its_rank_and_reason(tmp_path):
     run = Launched([*RAY, write_config(tmp_path), f"run.directory={tmp_path / 'run'}", *LONG])
     run.wait_for_step(tmp_path / "run", 3)
@@ -65,7 +65,7 @@ def test_an_actor_that_is_killed_ends_all_with_its_rank_and_reason(tmp_path):
     run.assert_nothing_is_left()
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_an_actor_that_is_killed_is_started_again_to_the_same_result(launched, tmp_path):
     config = write_config(tmp_path)
     options = ("training.steps=150", "training.validate_every=0", "recording.log_every=1")
@@ -81,7 +81,7 @@ def test_an_actor_that_is_killed_is_started_again_to_the_same_result(launched, t
     assert digest(tmp_path / "run") == digest(tmp_path / "straight")
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_run_is_saved_and_leaves_nothing(tmp_path, number):
     run = Launched([*RAY, write_config(tmp_path), f"run.directory={tmp_path / 'run'}", *LONG])
@@ -94,7 +94,7 @@ def test_a_stopped_run_is_saved_and_leaves_nothing(tmp_path, number):
     run.assert_nothing_is_left()
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_a_local_ray_is_out_of_reach_from_outside_and_ends_with_its_driver(tmp_path):
     run = Launched([*RAY, write_config(tmp_path), f"run.directory={tmp_path / 'run'}", *LONG])
     run.wait_for_step(tmp_path / "run", 3)
@@ -108,7 +108,7 @@ def test_a_local_ray_is_out_of_reach_from_outside_and_ends_with_its_driver(tmp_p
     run.assert_nothing_is_left(timeout=150)  # an agent that has written over its environment ends by itself, after minutes
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_a_mistake_that_only_workers_find_is_told_once_with_exit_code_2(tmp_path):
     arguments = [write_config(tmp_path), f"run.directory={tmp_path / 'run'}", "data.sequence_length=4096"]
     code, output, error = finished([*RAY, *arguments], timeout=300)
@@ -117,7 +117,7 @@ def test_a_mistake_that_only_workers_find_is_told_once_with_exit_code_2(tmp_path
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_no_room_is_told_with_what_there_is(tmp_path):
     arguments = ["--spread", write_config(tmp_path), f"run.directory={tmp_path / 'run'}", "launch.timeout=5s"]
     code, _, error = finished([*RAY, *arguments], timeout=300)
@@ -126,7 +126,7 @@ def test_no_room_is_told_with_what_there_is(tmp_path):
     assert "nodes: 1, with 2 CPU in all" in error
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 def test_ctrl_c_ends_the_wait_for_room(tmp_path):
     run = Launched([*RAY, "--spread", write_config(tmp_path), f"run.directory={tmp_path / 'run'}"])
     deadline = time.monotonic() + 150

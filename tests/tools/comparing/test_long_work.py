@@ -159,7 +159,7 @@ def table_of(done):
     return [[row[key] for key in keys] for row in json.loads(done.stdout)["rows"]]
 
 
-@pytest.mark.slow
+@pytest.mark.ray
 @pytest.mark.multiprocess
 def test_on_ray_the_table_is_the_same(config):
     pytest.importorskip("ray")
