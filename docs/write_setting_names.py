@@ -8,7 +8,6 @@ from typing import Any
 
 from disttrain.compression import compressors
 from disttrain.config.usual_names import BY_USUAL_NAME
-from disttrain.legacy.settings import KEYS, NAMES
 from disttrain.optim import optimizers
 from disttrain.strategies import hints, strategies
 from disttrain.tools.attaching.setting_names import FILE, SECTIONS
@@ -21,12 +20,11 @@ def _ours(registry: Any) -> dict[str, Any]:
 def setting_names() -> str:
     """Returns the text of the file, with a line for each strategy and optimizer."""
     words = {*SECTIONS, *_ours(compressors), *hints.FEDERATED_ALGORITHMS, *hints.OTHER_WORDS, *BY_USUAL_NAME}
-    words |= {name for _, name in NAMES} | {retired.key for retired in KEYS}
     sections = []
     for section, registry in {"optimizer": optimizers, "strategy": strategies}.items():
         lines = []
         for name, config in _ours(registry).items():
-            words |= {name, *config.model_fields, *config.removed}
+            words |= {name, *config.model_fields}
             lines.append(f'"{name}": {json.dumps(sorted(config.model_fields))}')
         sections.append(f'"{section}": {{\n' + ",\n".join(lines) + "}")
     return '{"keys": {\n' + ",\n".join(sections) + f'}},\n"words": {json.dumps(sorted(words), indent=0)}}}\n'

@@ -89,7 +89,7 @@ class Inventory:
         if any(len(each) != size for each, size in self._sizes):
             return "a module's list, set or dict has another size"
         for name in sys.modules.keys() - self._modules:
-            if not (name.startswith("disttrain.legacy") or _is_a_library(sys.modules[name])):
+            if not (name.startswith("disttrain.migrations") or _is_a_library(sys.modules[name])):
                 return f"{name} was imported, and may be patched"
         if _switches() != self._switches:
             return "a switch of torch is set"

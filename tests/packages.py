@@ -1,7 +1,7 @@
 """The order of disttrain's packages, from the top to the bottom. A package imports from itself and from lower lines only."""
 
 ORDER_OF_ADD_ONS = [
-    {"legacy"},  # no other package imports it
+    {"migrations"},  # no other package imports it
     {"cli"},
     {"tools"},
     {"launch"},

@@ -98,7 +98,7 @@ def test_the_commands_and_the_pages_of_a_run_load_without_torch():
 
 
 def test_no_class_name_stands_twice():
-    trees = [ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if "legacy" not in path.relative_to(PACKAGE).parts]
+    trees = [ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if "variants" not in path.relative_to(PACKAGE).parts]
     names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
     assert not [name for name, count in names.items() if count > 1]
 

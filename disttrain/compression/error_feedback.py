@@ -173,6 +173,9 @@ class EF21(Feedback):
         return mean.copy_(estimate) if mean.dtype == estimate.dtype else estimate.clone()
 
 
+feedbacks.aliases["ef21_w"] = {"name": "ef21"}
+
+
 @feedbacks.register
 class EF21SGDM(EF21):
     """EF21 of a moving average of gradients; the optimizer's own momentum should be 0.

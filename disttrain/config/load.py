@@ -23,18 +23,18 @@ from disttrain.config.schema import RunConfig
 from disttrain.core.component import classes_at
 from disttrain.core.errors import users_mistakes
 from disttrain.core.following_defaults import notices_of
-from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
-from disttrain.core.settings.paths import Origin, difference, dotted, leaves
+from disttrain.core.settings.paths import KeyPath, Origin, difference, dotted, leaves
 from disttrain.core.settings.validation import (
     COMMAND_LINE,
     DEFAULT,
+    STORED,
     Settings,
     fill_in_name,
     name_components,
     validate,
 )
-from disttrain.core.versions import CONFIG
+from disttrain.core.versions import CONFIG, migration
 from disttrain.federated import FederatedConfig
 from disttrain.recording.run_folder import fault_of_directory
 from disttrain.recording.shares import read_shares
@@ -101,16 +101,17 @@ class LoadedConfig:
 
     config: RunConfig
     origins: Mapping[str, str]
-    """Each value's origin by its dotted key: "default", "command line", or file and line such as "quickstart.yaml:7"."""
+    """Each value's origin by its dotted key: "default", "command line", "the run's stored config", or file and line such as
+    "quickstart.yaml:7"."""
     notices: tuple[str, ...]
     """Messages for the user about settings that were adjusted while loading."""
     path: Path
 
     @cached_property
     def _changed(self) -> dict[str, str]:
-        """The origin of each value that was written and is not its default."""
+        """The origin of each value that the user has written, and that is not its default."""
         origins = {key: self.origins.get(key, str(DEFAULT)) for key, _, _ in difference(_tree(RunConfig()), _tree(self.config))}
-        return {key: origin for key, origin in origins.items() if origin != str(DEFAULT)}
+        return {key: origin for key, origin in origins.items() if origin not in (str(DEFAULT), str(STORED))}
 
     def origin(self, section: str) -> str | None:
         """Returns the origin of a value in ``section`` that differs from its default, or None if there is no such value."""
@@ -130,6 +131,8 @@ class LoadedConfig:
 
 def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, counts_epochs: bool = True) -> LoadedConfig:
     """Reads a YAML file, applies overrides, and validates the result.
+
+    A run that resumes takes from its stored config the settings that neither the file nor the overrides have.
 
     The working directory and the file's directory are appended to ``sys.path``, for the user's own modules.
 
@@ -156,15 +159,44 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     _fit_the_cohort(settings)
     _keep_one_length(settings)
     _check_the_directory(settings)
-    config = validate(settings, RunConfig)
+    stored = _config_of_the_resumed_run(settings)
+    is_of_a_stored_run = bool(settings.stamp) or stored is not None
+    config = validate(settings, migration("retired_settings").translate(settings) if is_of_a_stored_run else RunConfig)
+    if stored is not None:
+        config = _with_stored(settings, config, stored)
     if counts_epochs and config.training.epochs is not None and config.federated is None:
         _convert_epochs(settings, config)
         config = validate(settings, type(config))
-    # A run that an earlier release began goes on with that release's defaults.
-    if config.training.resume == "auto" and legacy("defaults").keep_old_defaults(settings, config):
-        config = validate(settings, type(config))
     settings.notices += notices_of(config.strategy, "strategy")
     return LoadedConfig(config, _origins(settings, config), tuple(settings.notices), Path(path))
+
+
+def continued(loaded: LoadedConfig, stored: Path) -> RunConfig:
+    """Returns the config with which a run goes on that has no checkpoints of its own, and whose config.yaml is ``stored``."""
+    earlier = read_file(stored)
+    _upgrade(earlier, stored)
+    migration("retired_settings").translate(earlier)
+    origins: dict[KeyPath, Origin] = {tuple(key.split(".")): Origin(origin) for key, origin in loaded.origins.items()}
+    settings = Settings(_tree(loaded.config), origins)
+    config = _with_stored(settings, loaded.config, earlier)
+    for notice in settings.notices:
+        logger.info(f"note: {notice}")
+    return config
+
+
+def _config_of_the_resumed_run(settings: Settings) -> Settings | None:
+    directory = settings.get(("run", "directory"))
+    if settings.get(("training", "resume")) != "auto" or not isinstance(directory, str):
+        return None
+    directory = os.path.expanduser(directory)
+    return migration("resuming").newest_config(Path(directory)) if os.path.isdir(directory) else None
+
+
+def _with_stored(settings: Settings, config: RunConfig, stored: Settings) -> RunConfig:
+    """Returns the ``config`` of the ``settings``, with the ``stored`` values of those that the user has not set."""
+    if not migration("resuming").take_unset(settings, config, stored):
+        return config
+    return validate(settings, migration("retired_settings").translate(settings))
 
 
 def amended(config: RunConfig, *layers: Sequence[str]) -> RunConfig:

@@ -15,11 +15,16 @@ IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
 LACKS_A_MODULE = re.compile(r"([\w.]+) cannot be imported\b.*No module named '([\w.]+)'")
 
 
+def names_code(key: str, value: object) -> bool:
+    """Whether loading a config with this setting would import something."""
+    return bool(value) if key == "imports" else IMPORT_PATH.search(repr(value)) is not None
+
+
 def named_code(config: str) -> list[str]:
     """Returns the settings of a config that name code, and the arguments of that code. Loading the config would import it."""
     tree = read_yaml(config, (), lambda _: Origin("the run's config")).value
     settings = {dotted(path): value for path, value in leaves(tree if isinstance(tree, dict) else {})}
-    named = [key for key, value in settings.items() if (key == "imports" and value) or IMPORT_PATH.search(repr(value))]
+    named = [key for key, value in settings.items() if names_code(key, value)]
     arguments = tuple(key.removesuffix("target") + "arguments" for key in named if key.endswith("target"))
     return [
         f"{key.encode('unicode_escape').decode()}: {value!r}"

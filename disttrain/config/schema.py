@@ -449,5 +449,5 @@ class RunConfig(Config):
         self.model.check()
         is_default = isinstance(data, FilesConfig) and "tokenizer" not in self.data.model_fields_set
         source = getattr(data, "tokenizer", BYTES)
-        if is_default and not huggingface_files.is_name(source) and source != BYTES:  # 0.1 knew no names on Hugging Face
-            logger.info(f"the data get the model's own tokenizer, in {source}; for bytes, as in 0.1, set data.tokenizer=bytes")
+        if is_default and not huggingface_files.is_name(source) and source != BYTES:
+            logger.info(f"the data get the model's own tokenizer, in {source}; for bytes, set data.tokenizer=bytes")

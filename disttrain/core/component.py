@@ -55,8 +55,6 @@ class Config(BaseModel):
     """Frozen settings. Unknown keys are refused, and values are never converted from another type."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False, validate_default=True)
-    removed: ClassVar[Mapping[str, str]] = {}
-    """Settings of earlier versions, and what to do instead; a config that still has one gets this advice."""
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
@@ -105,6 +103,7 @@ class ComponentConfig(Config):
         if not isinstance(value, dict):
             example = f", such as {{name: {value}}}" if isinstance(value, str) else ""
             raise ValueError(f"must be a section of keys and values{example}")
+        value = cls.registry.without_alias(value)
         chosen: type[Self] = cls.registry.find(value.get("name"))
         # JSON has no tuples, so pydantic accepts lists there. For Python values, a strict config demands the exact type.
         return chosen.model_validate_json(json.dumps(value)) if info.mode == "json" else chosen.model_validate(value)
@@ -119,6 +118,7 @@ class Registry(Generic[C]):
     Attributes:
         hints: returns advice for an unknown name that belongs to another setting; empty if there is none.
         modules: for names whose classes are imported only when they are chosen, the module that registers each.
+        aliases: for each further name of a class, the settings that it stands for, with the class's own name.
     """
 
     def __init__(self, base: type[C], kind: str) -> None:
@@ -126,6 +126,7 @@ class Registry(Generic[C]):
         self._classes: dict[str, type[C]] = {}
         self.hints: Callable[[str], str] = lambda name: ""
         self.modules: dict[str, str] = {}
+        self.aliases: dict[str, dict[str, Any]] = {}
         base.registry = self
 
     def register(self, config_class: type[C]) -> type[C]:
@@ -143,6 +144,11 @@ class Registry(Generic[C]):
 
     def names(self) -> list[str]:
         return sorted(self._classes.keys() | self.modules.keys())
+
+    def without_alias(self, section: dict[str, Any]) -> dict[str, Any]:
+        """Returns a section with its class's own name. The settings that it has win over those of an alias."""
+        meant = self.aliases.get(str(section.get("name")))
+        return section if meant is None else meant | section | {"name": meant["name"]}
 
     def find(self, name: object) -> type[C]:
         """The class with that name. Raises a ValidationError if there is none; it lists the existing names."""

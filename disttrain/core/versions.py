@@ -5,21 +5,28 @@ A writer adds a stamp, and a reader passes what it has read through :meth:`Forma
     saved = state | ATTACH_STATE.stamp
     state = ATTACH_STATE.upgraded(saved, "the state")
 
-Migrations work in memory, so reading never changes a file. They are in ``disttrain/legacy/migrations.py``, which is imported only
-when something old is read. To change a format, raise its version here, once per release, and add a migration there.
+Migrations work in memory, so reading never changes a file. To change a format, raise its version here, once per release, and add
+its step to `migrations/steps.py`.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any
 
 from disttrain import __version__
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
 
 Stored = dict[str, Any]
 Fresh = Callable[[], Stored] | None
 """Returns what the reader would store now. It gives a migration the fields that an older version lacks, such as a layout."""
+IS_MIGRATED = "is_migrated"
+"""A migration sets this key in the driver's saved state, so that the running strategy's states are converted too."""
+
+
+def migration(module: str) -> Any:
+    """Returns a module of ``disttrain.migrations``. That package stands above all others, so it is imported only on demand."""
+    return import_module(f"disttrain.migrations.{module}")
 
 
 class NewerRelease(UserError):
@@ -54,14 +61,14 @@ class Format:
         version = self.version_of(stored, where)
         content = {key: value for key, value in stored.items() if key not in self.stamp}
         if version < self.version:
-            content = legacy("migrations").migrate(self, version, content, where, fresh)
+            content = migration("steps").migrate(self, version, content, where, fresh)
         return content
 
 
-CHECKPOINT = Format("checkpoint", 16)
-CONFIG = Format("config", 13)
+CHECKPOINT = Format("checkpoint", 17)
+CONFIG = Format("config", 14)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
-ATTACH_STATE = Format("attach state", 9)
+ATTACH_STATE = Format("attach state", 10)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
 HOOK_STATE = Format("hook state", 2)
 """The ``state_dict`` of a ``CommHookState``."""

@@ -56,15 +56,12 @@ def compare_optimizers(world: World, strategy: Strategy, optimizer: Optimizer) -
     own = {
         "optimizer": type(optimizer).__name__,
         "rate": rate,
-        "steps": kind.steps.name,  # this and the next three are the fields of OptimizerKind
+        "steps": kind.steps.name,  # this and the next two are the fields of OptimizerKind
         "is_muon": kind.is_muon,
-        "steps_by_keys": kind.steps_by_keys.name,
         "is_assumed": kind.is_assumed,
     }
     first = world.exchange_metadata(own)[0]
-    strategy.context.validity.optimizer = OptimizerKind(
-        Steps[first["steps"]], first["is_muon"], Steps[first["steps_by_keys"]], first["is_assumed"]
-    )
+    strategy.context.validity.optimizer = OptimizerKind(Steps[first["steps"]], first["is_muon"], first["is_assumed"])
     lower, higher = sorted([rate, first["rate"]])
     if first["optimizer"] != own["optimizer"]:
         logger.info(f"{world.own_label} has {own['optimizer']} at a learning rate of {rate:g}, and {world.label(0)} "

@@ -213,12 +213,6 @@ class Handle:
         """
         self._started().membership.load_state_dict(state_dict)
 
-    def __getattr__(self, name: str) -> Any:
-        """Forwards unknown attributes to :attr:`attached`, as earlier releases did. None of these is stable."""
-        if name.startswith("__") or name in ("training", "_enter"):  # copy and pickle ask an empty object
-            raise AttributeError(name)
-        return getattr(self._started().attached, name)
-
     def _started(self) -> Training:
         if self.training is None:
             raise NotStarted("the strategy begins when the trainer does: call train() or fit() first")

@@ -104,3 +104,6 @@ class WSDConfig(ScheduleConfig):
         # Shares that sum to 1 may round past each other: warm-up never reaches into the decay.
         warmup = min(start, round(self.warmup_ratio * total_updates))
         return _multiplier(update, warmup, start, end, self.minimum_lr_ratio, self.decay_shape)
+
+
+schedules.aliases["wsdc"] = {"name": "wsd", "constant_ratio": 0.1, "minimum_lr_ratio": 0.1}

@@ -91,8 +91,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         super().__init__(config)
         self.mean: CompressedMean | GroupedMean = CompressedMean(config)
         self._lanes_without_groups: GroupLanes | None = None
-        # A checkpoint may change these three: see rearrange().
-        self._relays_parts = True  # whether a sharded worker whose leader sends for it may take two phases
+        # A checkpoint may change these two: see rearrange().
         self._packing = packing_for(config)
         self._keeps_scales = False
         self._saved_group_size: int | None = None
@@ -111,7 +110,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         if self._is_relayed:
             self._packing = Packing.BY_WIDTH
         if self.group_lanes is None and self._packing is not Packing.TILES:
-            mean.begin(layout, self.world, self.x.dtype, self.x.device, self.seed, whole=whole, relays_parts=self._relays_parts)
+            mean.begin(layout, self.world, self.x.dtype, self.x.device, self.seed, whole=whole, relays_parts=True)
         else:
             self.mean = GroupedMean(self.config, self._senders(), layout, whole, self.x, self.seed, self._packing)
         self._reduced: set[str] = set()  # the parameters of this step so far
@@ -132,11 +131,9 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         return self._lanes_without_groups
 
     def _repack(self) -> None:
-        """Moves the states into tiles, or out of them, if a checkpoint had them otherwise than this run needs them."""
-        if self._is_relayed or self._keeps_scales:
-            return
-        packing = packing_for(self.config)
-        if packing is self._packing or Packing.TILES not in (packing, self._packing):
+        """Moves the states into this run's packing, if a checkpoint had them in another one."""
+        packing = Packing.BY_WIDTH if self._is_relayed or self._keeps_scales else packing_for(self.config)
+        if packing is self._packing:
             return
         old = LaidOutStates.of(self.mean, self._senders())
         old.offload()
@@ -294,13 +291,13 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
 
     @property
     def arrangement(self) -> dict[str, int]:
-        own = {"relays_parts": int(self._relays_parts), "joins": int(self._packing is not Packing.APART)}
+        own = {"relays_parts": 1, "joins": int(self._packing is not Packing.APART)}
         if self._packing is Packing.TILES:
             own["tiles"] = 1
         return super().arrangement | own
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Lays out the states as the saved run did. Checkpoints of earlier releases lack some of the keys."""
+        """Lays out the states as the saved run did, to read them. :meth:`_repack` moves them before the first step."""
         self._keeps_scales = not saved.get("tiles") and (KEEPS_SCALES in saved or self.config.name == "compressed")
         leaves_tiles = self._keeps_scales and self._packing is Packing.TILES
         if leaves_tiles:
@@ -308,12 +305,11 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         if not self.local and saved.get("joins") and not leaves_tiles:  # without states, any groups will do
             return
         self._saved_group_size = saved.get("group_size", 1)
-        before = (self._relays_parts, self._packing)
-        self._relays_parts = bool(saved.get("relays_parts"))
-        joins = self._saved_group_size == 1 or saved.get("joins")
-        self._packing = Packing.TILES if saved.get("tiles") else Packing.BY_WIDTH if joins else Packing.APART
-        self._saved_packing = self._packing
-        if (self._relays_parts, self._packing) != before:
+        # Only row_column joins parameters, and only in groups.
+        joins = saved.get("joins") or self._saved_group_size == 1 or not isinstance(self.config.compressor, RowColumn)
+        self._saved_packing = Packing.TILES if saved.get("tiles") else Packing.BY_WIDTH if joins else Packing.APART
+        if self._packing is not self._saved_packing:
+            self._packing = self._saved_packing
             self._lay_out_states()
         super().rearrange(saved)
 

@@ -3,7 +3,7 @@
 Our own optimizers and torch's SGD and Adam are known. Of any other class, a small copy is stepped (`optim/probing.py`).
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import Enum
 from functools import partial
 from typing import Literal, NamedTuple
@@ -49,8 +49,6 @@ class OptimizerKind(NamedTuple):
 
     steps: Steps
     is_muon: bool
-    steps_by_keys: Steps = Steps.PROPORTIONAL
-    """The kind that releases up to 0.3.0 guessed from the names of the settings. A run that they have begun keeps it."""
     is_assumed: bool = False
     """Whether no copy could be stepped, so that ``steps`` is only the likeliest kind."""
 
@@ -59,12 +57,12 @@ class OptimizerKind(NamedTuple):
         """Finds the kind, unless the user has ``given`` it."""
         is_muon = isinstance(optimizer, Muon)
         if given is not None:
-            return cls(Steps(given), is_muon, Steps(given))
+            return cls(Steps(given), is_muon)
         try:
-            return cls(_find_steps(optimizer), is_muon, _by_keys(optimizer))
+            return cls(_find_steps(optimizer), is_muon)
         except Exception:  # a library's class may raise anything
             likeliest = Steps.PROPORTIONAL if isinstance(optimizer, SGD) else Steps.NORMALISED
-            return cls(likeliest, is_muon, _by_keys(optimizer), is_assumed=True)
+            return cls(likeliest, is_muon, is_assumed=True)
 
 
 def is_known(optimizer: Optimizer) -> bool:
@@ -111,44 +109,18 @@ def _kind_of_step(step: Tensor, with_larger_gradient: Tensor) -> Steps:
     return Steps.ISOTROPIC if share < MOST_SHARE_IF_ISOTROPIC else Steps.NORMALISED
 
 
-def _by_keys(optimizer: Optimizer) -> Steps:
-    """Guesses the kind from the keys of the parameter groups, as releases up to 0.3.0 did."""
-    if isinstance(optimizer, MatrixOptimizer):
-        return Steps.ISOTROPIC
-    is_adaptive = any("betas" in group or "eps" in group for group in optimizer.param_groups)
-    return Steps.NORMALISED if is_adaptive else Steps.PROPORTIONAL
-
-
 class KindInRun:
     """The kind of this worker's optimizer. It is found once, unless the config has ``given`` it.
 
     Attributes:
         own: None until :meth:`find` is called.
-        goes_by_keys: whether ``steps_by_keys`` counts, because a release up to 0.3.0 has begun the run. It is saved.
-        on_change: is called when a restored state has changed that flag.
     """
 
     def __init__(self, given: KindName | None) -> None:
         self.given = given
         self.own: OptimizerKind | None = None
-        self.goes_by_keys = False
-        self.on_change: Callable[[], None] = lambda: None
 
     def find(self, optimizer: Optimizer) -> OptimizerKind:
         if self.own is None:
             self.own = OptimizerKind.of(optimizer, self.given)
         return self.own
-
-    def steps_of(self, kind: OptimizerKind) -> Steps:
-        """Returns ``kind.steps``, or the older guess if this run has begun with it. ``kind`` may be any worker's."""
-        return kind.steps_by_keys if self.goes_by_keys else kind.steps
-
-    def state(self) -> dict[str, bool]:
-        return {"kind_by_keys": True} if self.goes_by_keys else {}
-
-    def restore(self, saved: dict[str, object]) -> None:
-        """Restores :meth:`state` from a dictionary that may have other entries too."""
-        goes_by_keys = bool(saved.get("kind_by_keys"))
-        if goes_by_keys != self.goes_by_keys:
-            self.goes_by_keys = goes_by_keys
-            self.on_change()

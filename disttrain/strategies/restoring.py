@@ -22,7 +22,6 @@ def rearrange(strategy: Strategy, saved: dict[str, Any], num_workers: int | None
     These shapes follow from the strategy's *arrangement*: what it has chosen by itself, such as the size of its groups.
     ``num_workers`` is the saved run's number of workers, if that may differ from this run's.
     """
-    strategy.context.optimizer_kind.restore(saved)
     if isinstance(strategy, HasArrangement):
         arrangement = dict(saved.get("arrangement", {}))
         if num_workers is not None:

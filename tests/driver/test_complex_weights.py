@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.complex_pairs import as_reals
 from disttrain.core.parameters import ParameterVector
-from disttrain.legacy.complex_vectors import as_pairs
+from disttrain.migrations.complex_vectors import as_pairs
 from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig
 from disttrain.recording.weights import load_weights
 from disttrain.simulation.engine import Engine

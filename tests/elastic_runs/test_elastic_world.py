@@ -19,8 +19,6 @@ from tests.hub.store.memory import FaultyStore, MemoryObjects, MemoryStore
 from tests.waiting import wait_until
 
 TIMEOUT_SECONDS = 1.5  # a worker is silent after a third of this
-ASSIGNS_CALLBACKS = pytest.mark.filterwarnings("ignore:ElasticWorld:DeprecationWarning")
-"""These tests tell the world their steps as programs for earlier releases do."""
 
 
 @pytest.fixture
@@ -45,6 +43,16 @@ class Stepping(Participant):
     @property
     def step(self):
         return self._strategy.steps
+
+
+class Told(Participant):
+    """Has the step and the anchor that a test gives it."""
+
+    step = 0
+    anchor = None
+
+    def __init__(self, anchor=None):
+        self.anchor = anchor
 
 
 def thin_link(world, period=2, entries=256, **settings):
@@ -149,28 +157,25 @@ def test_a_job_beside_others_may_not_gather_twice(worlds):
 
 
 @pytest.mark.parametrize(("error", "is_noticed"), [(1e-6, False), (0.05, True)])
-@ASSIGNS_CALLBACKS
 def test_a_worker_whose_anchor_has_strayed_beyond_rounding_needs_a_snapshot(worlds, caplog, error, is_noticed):
     anchor = torch.randn(1, 10_000, generator=torch.Generator().manual_seed(0))
-    worlds[0].anchor = lambda: anchor
-    worlds[1].anchor = lambda: anchor + error * anchor.flip(1)
+    worlds[0].participant = Told(anchor)
+    worlds[1].participant = Told(anchor + error * anchor.flip(1))
     on_all(lambda world: world.lane("deltas").mean(torch.ones(1, 1)), worlds)
     assert [world.log.has_lost_track for world in worlds] == [False, is_noticed]
     assert ("drifted away from that of worker 0" in caplog.text) == is_noticed
 
 
-@ASSIGNS_CALLBACKS
 def test_a_number_that_only_one_worker_asks_for_holds_up_nobody_for_good(worlds):
     """The first waits for a mean that the second never calls for, while that one waits for it in a round."""
-    steps = [0, 0]
     for world in worlds:
-        world.step = lambda worker=world.rank: steps[worker]
+        world.participant = Told()
         world.begin()
 
     def work(world):
-        steps[world.rank] = 1
+        world.participant.step = 1
         own = world.mean(torch.tensor([[5.0]])) if world.rank == 0 else None
-        steps[world.rank] = 2
+        world.participant.step = 2
         return own, world.lane("deltas").mean(torch.tensor([[float(world.rank)]]))
 
     (own, first), (_, second) = on_all(work, worlds)

@@ -5,11 +5,14 @@ An archive has the name of the release's commit. ``tar -tf`` lists its files.
 
 import fcntl
 import io
+import json
 import os
 import shutil
 import tarfile
 import tempfile
 from pathlib import Path
+
+from packaging.version import Version
 
 HERE = Path(__file__).resolve().parent
 SUFFIX = ".tar.xz"
@@ -66,3 +69,13 @@ def folder_of(release):
 def having(path):
     """Returns the releases that have stored this file or folder."""
     return [release for release in RELEASES if (folder_of(release) / path).exists()]
+
+
+def version_of(release):
+    """Returns a release's version number; those before 0.2.0 have recorded none."""
+    file = folder_of(release) / "versions.json"
+    return Version(json.loads(file.read_text())["release"] if file.exists() else "0")
+
+
+def newest():
+    return max(RELEASES, key=version_of)

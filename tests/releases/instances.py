@@ -39,7 +39,6 @@ def _strategy():
 MAKERS = {
     "disttrain:Handle": _handle,
     "disttrain:Run": _run,
-    "disttrain.objectives:Preference": Preference,
     "disttrain.tasks.objectives:Preference": Preference,
     "disttrain.strategies:Strategy": _strategy,
     "disttrain.worlds:World": lambda: StackedWorld(1),

@@ -9,9 +9,8 @@ from tests.releases.archives import folder_of
 
 NEAR = 0.02
 """The distance to the stored result, as a share of the way since the checkpoint. Other processors round differently."""
-UNGUARDED = {("93ea49e", "co2"): 0.25}
-"""The limit for runs of COSMOS with ``parity: reference``, which scales rounding errors up to whole steps. With another torch or
-processor, their matrices end up to 0.14 away. AdamW steps their biases, so these keep the usual limit."""
+UNDER_A_SUCCESSOR = {("93ea49e", "co2"): 0.7, ("93ea49e", "eager_diloco"): 0.35, ("93ea49e", "predicted_mean"): 0.55}
+"""The limit for runs that go on under another strategy. `test_retired_strategies.py` compares what they keep."""
 CUT_ANEW = dict.fromkeys([("3c59eab", "sharded_hosts_econtrol"), ("3c59eab", "sharded_hosts_delay")], 0.2)
 """The limit for runs whose gradients are now cut into other parts, which round differently in two bits. `test_sharded_hosts.py`
 compares their states and losses."""
@@ -22,16 +21,14 @@ NOW_IN_TILES = dict.fromkeys(product(["3c59eab", "5df582a"], WITH_FEEDBACK), 0.3
 """Tiles round every entry anew, which moves such a run by about 0.2. `test_stored.py` also resumes it with its former scales."""
 
 
-def distance(one, other, suffix=""):
+def distance(one, other):
     one, other = load_file(one), load_file(other)
     assert one.keys() == other.keys()
-    return float(torch.cat([(one[name] - other[name]).flatten() for name in one if name.endswith(suffix)]).norm())
+    return float(torch.cat([(one[name] - other[name]).flatten() for name in one]).norm())
 
 
 def assert_ends_as_stored(result, release, name, begun, in_tiles=True):
     expected = folder_of(release) / "expected" / f"{name}.safetensors"
     off = distance(result, expected) / distance(folder_of(release) / begun, expected)
     print(f"{release} {name}: off by {off:.2g}")
-    assert off <= (UNGUARDED | CUT_ANEW | ROUNDS_CUT_ANEW | (NOW_IN_TILES if in_tiles else {})).get((release, name), NEAR)
-    if (release, name) in UNGUARDED:
-        assert distance(result, expected, "bias") <= NEAR * distance(folder_of(release) / begun, expected, "bias")
+    assert off <= (UNDER_A_SUCCESSOR | CUT_ANEW | ROUNDS_CUT_ANEW | (NOW_IN_TILES if in_tiles else {})).get((release, name), NEAR)

@@ -1,6 +1,5 @@
 """Describes what the imported disttrain offers: config, command line and Python."""
 
-import ast
 import contextlib
 import importlib
 import inspect
@@ -10,7 +9,6 @@ import os
 import re
 import sys
 from functools import cache
-from pathlib import Path
 from typing import Literal, get_args, get_origin
 from unittest import mock
 
@@ -51,6 +49,17 @@ def _add_keys(model, path, found, seen):
             if inner not in seen:
                 seen.add(inner)
                 _add_keys(inner, place, found, seen)
+
+
+def written(path, value=...):
+    """Returns the smallest config that reaches a path such as ``strategy[co2].penalty``, and the path's keys."""
+    tree = node = {}
+    steps = re.findall(r"(\w+)(?:\[(\w+)\])?", path)
+    for key, name in steps if path.endswith("]") else steps[:-1]:
+        node = node.setdefault(key, {"name": name} if name else {})
+    if value is not ...:
+        node[steps[-1][0]] = value
+    return tree, [key for key, _ in steps]
 
 
 def default_of(model, key):
@@ -152,20 +161,4 @@ def parameters(thing):
         default = "" if each.default is each.empty else f"={each.default!r}" if is_plain else "=…"
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         found += [f"{stars}{each.name}{default}"] * (each.name != "self")
-    return found
-
-
-def definitions(package):
-    """The public classes, functions and constants that each module defines."""
-    found = {}
-    for file in sorted(Path(package).rglob("*.py")):
-        parts = file.relative_to(package.parent).with_suffix("").parts
-        if "legacy" in parts or parts[-1] == "__main__":
-            continue
-        names = []
-        for node in ast.parse(file.read_text()).body:
-            targets = getattr(node, "targets", [getattr(node, "target", None)])
-            names += [node.name] if isinstance(node, ast.ClassDef | ast.FunctionDef) else []
-            names += [each.id for target in filter(None, targets) for each in ast.walk(target) if isinstance(each, ast.Name)]
-        found[".".join(parts).removesuffix(".__init__")] = [name for name in dict.fromkeys(names) if not name.startswith("_")]
     return found

@@ -1,4 +1,4 @@
-"""Today's hub takes over a release's folder, and answers that release's requests. Its workers train through it."""
+"""Today's hub takes over a release's folder, and answers its requests. Its workers are refused by name where they must be."""
 
 import hashlib
 import http.client
@@ -18,12 +18,12 @@ import pytest
 from disttrain import __version__
 from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.protocol.run_state import RunState
+from disttrain.hub.store.hub_requests import START_HEADER
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.recording.status.text import status
 from tests.history import ROOT, HistoryError, extract, git
 from tests.releases.archives import folder_of, having
 from tests.releases.record_hub import SITE, digests
-from tests.releases.results import assert_ends_as_stored
 
 pytestmark = pytest.mark.parametrize("release", having("hub"))
 
@@ -82,11 +82,14 @@ def ask(hub, request):
         return [answer.status, headers, None if answer.status >= 400 else answer.read().hex()]
 
 
-def test_every_request_gets_the_answer_that_it_got(release, hub):
+def test_every_request_gets_the_answer_that_it_got_or_all_are_refused(release, hub):
     requests = [json.loads(line) for line in (folder_of(release) / "hub/requests.jsonl").read_text().splitlines()]
     assert {each["method"] for each in requests} == {"POST", "PUT", "GET", "DELETE"}
     assert {each["answer"][0] for each in requests} == {200, 201, 204, 401, 404, 412}
-    assert [ask(hub, each) for each in requests] == [each["answer"] for each in requests]
+    if START_HEADER in requests[0]["headers"]:
+        assert [ask(hub, each) for each in requests] == [each["answer"] for each in requests]
+    else:
+        assert {ask(hub, each)[0] for each in requests} == {400, 401}
 
 
 # --- the release's own code ----------------------------------------------------------------------------------------------------
@@ -140,31 +143,15 @@ def contributors(line):
         return [set(state.record(number).contributors) for number in range(1, state.newest.number + 1)]
 
 
-def test_its_workers_train_through_todays_hub(release, hub, old_code, copy_of):
-    folder = copy_of(release)
-    version_in(old_code, folder)
-    options = ["--elastic", "--workers", "2", "--hub", at(hub, release, recorded(release)["address"]), "run.directory=run"]
-    said = run_together(folder, (old_code, ["-m", "disttrain", "train", "configs/elastic.yaml", *options]))
-    line = JoinLine.parse(said.partition("disttrain join ")[2].split()[0])
-    assert line.place == hub.place
-    assert contributors(line).count({0, 1}) >= 6
-    assert_ends_as_stored(folder / "run/model.safetensors", release, "elastic", "stopped/elastic/model.safetensors")
-
-
-@pytest.mark.parametrize("later", ["today's", "the release's"])
-def test_its_worker_and_todays_refuse_to_share_a_run_and_name_the_cure(release, hub, old_code, tmp_path, later):
+def test_its_worker_cannot_share_a_run_with_todays_and_is_told_the_cure(release, hub, old_code, tmp_path):
     assert version_in(old_code, tmp_path) != __version__, "raise disttrain.__version__ when a release is recorded"
     line = new_line(hub.address)
-    first, second = (old_code, ROOT) if later == "today's" else (ROOT, old_code)
     versions = folder_of(release) / "versions.json"
     if versions.exists() and json.loads(versions.read_text())["formats"]["protocol"] == PROTOCOL:  # only the sites can tell
-        roles = ((first, "first"), (second, "later"))
+        roles = ((ROOT, "first"), (old_code, "later"))
         with pytest.raises(AssertionError, match="Install the same version on every host"):
             run_together(tmp_path, *((code, [str(SITE), "attach", line.text(), "200", role]) for code, role in roles))
         assert {0, 1} not in contributors(line)
-        return
-    run_together(tmp_path, (first, [str(SITE), "attach", line.text(), "16", "alone"]))
-    rounds = contributors(line)
-    with pytest.raises(AssertionError, match="install the same version of disttrain on all hosts"):
-        run_together(tmp_path, (second, [str(SITE), "attach", line.text(), "16", "alone"]))
-    assert contributors(line) == rounds
+    else:
+        with pytest.raises(AssertionError, match=f"it has disttrain {__version__}, and this host a release before 0.3.0"):
+            run_together(tmp_path, (old_code, [str(SITE), "attach", line.text(), "16", "alone"]))

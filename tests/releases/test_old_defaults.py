@@ -38,4 +38,4 @@ def test_a_pretrained_model_gets_its_own_tokenizer_and_the_run_says_how_to_get_b
     assert RunConfig(model=PlmConfig(), data=config.data).data.tokenizer == "bytes"
     for each in (config, config_for("data.tokenizer=bytes"), config_for("data.tokenizer=null")):
         each.check_data()
-    assert caplog.messages == ["the data get the model's own tokenizer, in model; for bytes, as in 0.1, set data.tokenizer=bytes"]
+    assert caplog.messages == ["the data get the model's own tokenizer, in model; for bytes, set data.tokenizer=bytes"]

@@ -31,7 +31,7 @@ NO_MEMBERS = {"py", "yaml", "sh", *RunConfig.model_fields["run"].annotation.mode
 
 @cache
 def inner_classes():
-    files = [file for file in (ROOT / "disttrain").rglob("*.py") if "legacy" not in file.parts]
+    files = [file for file in (ROOT / "disttrain").rglob("*.py") if "migrations" not in file.parts]
     defined = {name for file in files for name in re.findall(r"(?m)^class (\w+)", file.read_text(encoding="utf-8"))}
     return defined - {name.rpartition(".")[2] for name in NAMES}
 

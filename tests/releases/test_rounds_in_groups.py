@@ -5,8 +5,7 @@ import torch
 
 from disttrain.config import load_config
 from disttrain.core.parameters import lay_out
-from disttrain.legacy.old_strategies import CoCoDSGDConfig, with_co2_settings
-from disttrain.legacy.whole_rounds import in_parts
+from disttrain.migrations.whole_rounds import in_parts
 from disttrain.strategies import CO2Config
 from disttrain.training.checkpoint.store import CheckpointStore
 from disttrain.worlds import StackedWorld
@@ -18,28 +17,6 @@ def begun(config, layout, num_workers):
     strategy.begin(torch.zeros(num_workers, layout.d), layout, StackedWorld(num_workers))
     strategy.settle()
     return strategy
-
-
-def after_three_rounds(world, group_size):
-    """Returns the results of retired kinds of CO2, in which every step adds 1 to each of 64 weights."""
-    common = {"period": 1, "group_size": group_size}
-    clipped = with_co2_settings(CO2Config)(clip=0.8, clip_mode="norm", **common)
-    halved = with_co2_settings(CO2Config)(penalty="constant", penalty_value=2, outer_momentum=0, **common)
-    results = []
-    for config in (clipped, halved, CoCoDSGDConfig(**common)):
-        strategy = config.build()
-        strategy.begin(torch.zeros(1, 64), lay_out([("weight", torch.empty(64))], 16), world)
-        for _ in range(3):
-            strategy.before_step()
-            strategy.x += 1
-            strategy.after_step()
-        results.append(float(strategy.finish().mean()))
-    return results
-
-
-@pytest.mark.parametrize("group_size", [1, 2])
-def test_retired_kinds_of_co2_keep_their_clip_penalty_and_delta(workers, group_size):
-    assert workers(2, after_three_rounds, group_size) == [pytest.approx([0.3, 1.5, 3.0])] * 2
 
 
 def packed(vector, layout):

@@ -1,69 +1,47 @@
-"""No name, argument, option or key of a release has gone, and no default has changed.
+"""Nothing that the newest release's user docs show has gone: no name, argument, option or key. No default has changed.
 
-When a test here fails, add a line to a table in disttrain/legacy/, whose __init__.py says which. What is meant to differ from a
-release stands in its file of differences/, with the reason.
+A change that is meant to break one of them needs its upgrade step in the changelog, and its line in ``UPGRADE_STEPS``.
 """
 
 import json
-import re
-from pathlib import Path
+import subprocess
+import sys
 
-import pytest
 from pydantic import ValidationError
 
-import disttrain
 from disttrain.config import RunConfig
 from disttrain.core.component import classes_at
-from disttrain.legacy.flags import FLAGS
-from disttrain.legacy.settings import translate_section
 from tests.releases import surface
-from tests.releases.archives import HERE, RELEASES, folder_of
+from tests.releases.archives import folder_of, newest
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-each_release = pytest.mark.parametrize("release", RELEASES)
-
-
-def recorded(release, part):
-    return json.loads((folder_of(release) / "surface.json").read_text(encoding="utf-8")).get(part)
+UPGRADE_STEPS = ()
+"""The faults, as these tests word them, that users gain by. Recording the next release empties it."""
 
 
-def assert_known(release, faults):
-    file = HERE / "differences" / f"{release}.txt"
-    known = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
-    new = [fault for fault in dict.fromkeys(faults) if fault not in known]
+def recorded(part):
+    return json.loads((folder_of(newest()) / "surface.json").read_text(encoding="utf-8"))[part]
+
+
+def assert_known(faults):
+    new = [fault for fault in dict.fromkeys(faults) if fault not in UPGRADE_STEPS]
     assert not new, "\n" + "\n".join(new)
 
 
-def written(path, value=...):
-    """Returns the smallest config that reaches a path such as ``strategy[co2].penalty``, and the path's keys."""
-    tree = node = {}
-    steps = re.findall(r"(\w+)(?:\[(\w+)\])?", path)
-    for key, name in steps if path.endswith("]") else steps[:-1]:
-        node = node.setdefault(key, {"name": name} if name else {})
-    if value is not ...:
-        node[steps[-1][0]] = value
-    return tree, [key for key, _ in steps]
-
-
 def refusal(path, value):
-    tree, keys = written(path, value)
+    tree, keys = surface.written(path, value)
     try:
-        translate_section(tree, RunConfig, []).model_validate_json(json.dumps(tree))
+        RunConfig.model_validate_json(json.dumps(tree))
     except ValidationError as error:
         about_it = (each["type"] for each in error.errors() if keys[-1] in each["loc"])
         return next((kind for kind in about_it if kind in ("extra_forbidden", "unknown_name", "literal_error")), None)
     return None
 
 
-def todays_default(path, otherwise):
-    tree, keys = written(path)
-    model = translate_section(tree, RunConfig, [])
+def todays_default(path):
+    tree, keys = surface.written(path)
+    model = RunConfig
     for key in keys[:-1]:
         model, tree = classes_at((key,), tree, model)[0], tree[key]
-    if keys[-1] not in model.model_fields:
-        return otherwise  # retired; its old default is dropped
-    if keys[-1] in tree:
-        return tree[keys[-1]]  # the translation of a name has set it
     return "required" if model.model_fields[keys[-1]].is_required() else surface.default_of(model, keys[-1])
 
 
@@ -74,22 +52,19 @@ def config_faults(path, entry):
         if refusal(path, value):
             yield f"{path} is refused" if value in (..., {}, default) else f"{path}={value} is refused"
             return
-    if "default" in entry and (now := todays_default(path, default)) != default:
+    if "default" in entry and (now := todays_default(path)) != default:
         yield f"{path} has the default {json.dumps(now)}, and had {json.dumps(default)}"
 
 
-@each_release
-def test_every_name_key_and_value_of_a_config_is_accepted_and_keeps_its_default(release):
-    entries = recorded(release, "config")
+def test_every_name_key_and_value_of_a_config_is_accepted_and_keeps_its_default():
+    entries = recorded("config")
     assert len(entries) > 500
-    assert_known(release, [fault for path, entry in entries.items() for fault in config_faults(path, entry)])
+    assert_known([fault for path, entry in entries.items() for fault in config_faults(path, entry)])
 
 
-@each_release
-def test_every_command_and_option_is_accepted(release):
+def test_every_command_and_option_is_accepted():
     today, faults = surface.commands(), []
-    old = {(flag.command, f"--{flag.option}", flag.value) for flag in FLAGS}
-    commands = recorded(release, "commands")
+    commands = recorded("commands")
     assert "--workers" in commands["train"]
     assert "--output" in commands["data prepare"]
     for command, options in commands.items():
@@ -97,10 +72,9 @@ def test_every_command_and_option_is_accepted(release):
         for option, values in options.items():
             choices = today.get(command, {}).get(option)
             for value in values or [None]:
-                is_there = choices is not None and (not choices or value in choices)
-                if not is_there and old.isdisjoint({(command, option, value), (command, option, None)}):
+                if choices is None or (choices and value not in choices):
                     faults.append(f"{command} {option}{f' {value}' if value else ''} is gone")
-    assert_known(release, faults)
+    assert_known(faults)
 
 
 def by_position(parameters):
@@ -129,25 +103,30 @@ def python_faults(name, was, found):
         yield f"{name}: {faults}"
 
 
-@each_release
-def test_every_public_name_imports_and_takes_its_arguments(release, look_up):
-    names = recorded(release, "python")
+def test_every_public_name_imports_and_takes_its_arguments(look_up):
+    names = recorded("python")
     assert "disttrain:Run.prepare" in names
     found = look_up(names)
-    assert_known(release, [fault for name, was in names.items() for fault in python_faults(name, was, found)])
+    assert_known([fault for name, was in names.items() for fault in python_faults(name, was, found)])
 
 
-@pytest.mark.parametrize("release", [release for release in RELEASES if recorded(release, "modules")])
-def test_what_has_moved_is_found_at_its_old_place(release, look_up):
-    """A release was recorded with its inner names. One may be deleted; while it exists, programs that import it work."""
-    before, now = recorded(release, "modules"), surface.definitions(Path(disttrain.__file__).parent)
-    today = {name: module for module, names in now.items() for name in names if name not in before.get(module, ())}
-    faults = []
-    for module, names in before.items():
-        moved = [module] * (module not in now)
-        moved += [f"{module}:{name}" for name in names if name in today and name not in now.get(module, ())]
-        found = look_up(moved)
-        for name in moved:
-            home = today.get(name.partition(":")[2])
-            faults += [f"{fault}{f', and {home} has that name' if home else ''}" for fault in python_faults(name, None, found)]
-    assert_known(release, faults)
+def test_a_key_a_choice_a_default_and_an_argument_that_differ_are_noticed():
+    assert list(config_faults("strategy[co2].gone", {"default": 1})) == ["strategy[co2].gone is refused"]
+    assert list(config_faults("strategy[co2].penalty", {"choices": ["gap", "gone"]})) == ["strategy[co2].penalty=gone is refused"]
+    assert list(config_faults("strategy[co2].period", {"default": 7})) == ["strategy[co2].period has the default 1, and had 7"]
+    assert list(python_faults("f", ["a", "b=1"], {"f": ["a"]})) == ["f: no b"]
+
+
+def test_importing_the_package_installs_no_import_hook_and_patches_no_class():
+    program = """
+import sys
+before = list(sys.meta_path), list(sys.path_hooks)
+import disttrain
+assert (sys.meta_path, sys.path_hooks) == before
+from disttrain.strategies import Strategy
+assert type(sys.modules[Strategy.__module__].__loader__).__module__ == "_frozen_importlib_external"
+assert not hasattr(Strategy, "total_steps") and "__init_subclass__" not in vars(Strategy)
+assert not [name for name in sys.modules if name.startswith("disttrain.migrations")]
+assert disttrain.optim.Muon and not hasattr(disttrain, "no_such_name")
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

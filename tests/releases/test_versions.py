@@ -10,8 +10,8 @@ import disttrain
 from disttrain.config import RunConfig, dump, load_config
 from disttrain.core import versions
 from disttrain.core.errors import UserError
-from disttrain.legacy import migrations
-from disttrain.legacy.migrations import STEPS
+from disttrain.migrations import steps
+from disttrain.migrations.steps import STEPS
 from disttrain.tasks.data.prepared import read_manifest
 from disttrain.training.checkpoint.resume import newest_agreed, refuse_other_run
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
@@ -66,13 +66,12 @@ def test_the_config_in_a_checkpoint_goes_through_each_later_step_once(monkeypatc
     def noting(number):
         return lambda tree, fresh: tree | {"seen": [*tree["seen"], number]}
 
-    monkeypatch.setattr(migrations, "_config_of_0_2", noting(2))
     for number in (2, 3):
         monkeypatch.setitem(STEPS, (versions.CONFIG, number), (number + 1, noting(number)))
     parts = {"shared": {"config": {"seen": []}}, "own": {"x": 1}}
     upgraded = versions.CHECKPOINT.upgraded(parts | {"format": version}, "it")
     assert upgraded["shared"]["config"]["seen"] == expected
-    assert migrations.config_in_checkpoint({"seen": []}, version, "it")["seen"] == expected
+    assert steps.config_in_checkpoint({"seen": []}, version, "it")["seen"] == expected
     assert parts == {"shared": {"config": {"seen": []}}, "own": {"x": 1}}
 
 
@@ -125,14 +124,14 @@ def test_a_run_on_a_table_as_plain_text_goes_on_so(monkeypatch, tmp_path):
     data = {"name": "text", "paths": ["notes.CSV"]}
     loaded, stored = resumed_with(monkeypatch, tmp_path, data | {"tokenizer": "bytes"}, data)
     assert loaded.config.data.field == stored["data"]["field"] == ""
-    assert 'data.field stays "", as in the checkpoint; a new run has another default' in loaded.notices
+    assert 'data.field stays "", as in the run\'s stored config' in loaded.notices
 
 
 def test_a_run_of_an_earlier_release_goes_on_with_equal_shares(monkeypatch, tmp_path):
     data = {"name": "python_source"}
     loaded, stored = resumed_with(monkeypatch, tmp_path, data, data)
     assert loaded.config.training.shares == stored["training"]["shares"] == "equal"
-    assert "training.shares stays equal, as in the checkpoint; a new run has another default" in loaded.notices
+    assert "training.shares stays equal, as in the run's stored config" in loaded.notices
 
 
 def test_a_run_on_answers_is_told_that_its_tokens_are_corrected(monkeypatch, tmp_path):

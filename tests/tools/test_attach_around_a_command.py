@@ -12,7 +12,6 @@ import pytest
 
 from disttrain.cli import main
 from disttrain.core.errors import UserError
-from disttrain.legacy.settings import KEYS, NAMES
 from disttrain.tools.attaching import checking, setting_names
 from disttrain.tools.attaching.layers import AttachedLayers, layers_of
 from disttrain.tools.attaching.setting_names import refuse_misspellings
@@ -84,12 +83,10 @@ def test_a_misspelling_gets_the_message_of_the_full_check(words):
     assert str(quick.value).partition("registered: ")[0] == str(full.value).partition("registered: ")[0]
 
 
-def test_no_word_of_any_release_or_of_a_users_module_is_taken_for_a_misspelling():
+def test_no_word_of_ours_or_of_a_users_module_is_taken_for_a_misspelling():
     for section, keys_by_name in setting_names.setting_names().keys.items():
-        for _, retired in NAMES:
-            refuse_misspellings([f"{section}.name={retired}"])
         for name, keys in keys_by_name.items():
-            refuse_misspellings([f"{section}={name}", *(f"{section}.{key}=1" for key in [*keys, *(old.key for old in KEYS)])])
+            refuse_misspellings([f"{section}={name}", *(f"{section}.{key}=1" for key in keys)])
     refuse_misspellings(["imports=[mine]", "strategy.name=quantized2"])
 
 

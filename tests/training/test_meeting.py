@@ -23,7 +23,6 @@ from disttrain.worlds.process import waiting
 from disttrain.worlds.process.key_value_stores import default_store
 from disttrain.worlds.process.network import Route
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.reachability import unreachable
 from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, connect_hosts, own_address
 from disttrain.worlds.process.sharding import divide
 from tests.training.small_run import train, write_config
@@ -234,15 +233,12 @@ def test_restarted_workers_hear_nothing_of_their_earlier_start():
 
 
 def meets_another_release(world, theirs):
-    """Worker 1 begins as the releases before 0.5.0 did, which look for a ``fault`` in the second exchange or the third."""
+    """Worker 1 begins as another release does."""
     rendezvous = Rendezvous(default_store(), world.rank, range(2), timedelta(seconds=30))
     if world.rank == 0:
         return refusal(connect_hosts, rendezvous)
     rendezvous.gather({"host": "forgotten", "route": None} | theirs)
-    if theirs:
-        return rendezvous.gather({})[0]["fault"]
-    assert not any(worker["interface"] for worker in rendezvous.gather({"interface": None}))
-    return unreachable(rendezvous.gather, "lo")
+    return rendezvous.gather({})[0]["fault"]
 
 
 @pytest.mark.parametrize(("theirs", "named"), [({}, "0.4.0 or earlier"), ({"release": "9.1.0"}, "9.1.0")])

@@ -9,14 +9,12 @@ import torch
 from torch import nn
 
 from disttrain import Run
-from disttrain.config import dump, load_config
+from disttrain.config import load_config
 from disttrain.config.precision import Precision
 from disttrain.driver.counters import RunClock
-from disttrain.recording.run_folder import RunFolder
 from disttrain.tools.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.training.builtin_loop.precision import precision_line, safe_precision
 from disttrain.training.worker.handshake import shared_settings
-from disttrain.training.worker.settling import settle_precision
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
@@ -109,13 +107,6 @@ def test_a_gpus_waiting_counts_where_it_happens():
             time.sleep(0.02)
     assert traffic.state()["exposed_seconds"] >= 0.02
     assert clock.overhead_seconds["evaluation_seconds"] + traffic.exposed_seconds <= time.perf_counter() - began
-
-
-def test_a_resumed_run_keeps_the_earlier_default(tmp_path):
-    path, meeting = write_config(tmp_path), SimpleNamespace(resumes=True, folder=RunFolder(tmp_path))
-    meeting.folder.config.write_text(dump(load_config(path, ["training.precision=fp32"]).config))
-    for overrides, kept in ([], "fp32"), (["training.precision=auto"], "auto"):
-        assert settle_precision(load_config(path, overrides).config, meeting).training.precision == kept
 
 
 def precision_of_a_script(config):

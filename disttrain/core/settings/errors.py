@@ -136,9 +136,6 @@ def _unknown_key(path: KeyPath, tree: Mapping[str, Any], model: type[BaseModel])
     if "." in key:
         return "keys with dots are for the command line; in a file, nest them"
     classes = classes_at(section, tree, model)
-    for found in classes:
-        if issubclass(found, Config) and key in found.removed:
-            return f"this setting no longer exists; {found.removed[key]}"
     allowed = sorted({name for found in classes for name in found.model_fields})
     locations = list(_locations_of(key, tree, model))
     others = _others_with(key, classes)

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from disttrain.core.component import ComponentConfig, Config, classes_at
-from disttrain.core.forwarding import legacy
 from disttrain.core.settings.errors import ConfigError, explain, respell
 from disttrain.core.settings.paths import ConfigProblem, KeyPath, Origin
 
 M = TypeVar("M", bound=Config)
 COMMAND_LINE = Origin("command line")
 DEFAULT = Origin("default")
+STORED = Origin("the run's stored config")
 BARE_NAME = re.compile(r"(?!(?:null|None)$)[A-Za-z][\w-]*")
 """Matches a name that stands for a whole section, as in ``optimizer: adamw``."""
 
@@ -104,17 +104,13 @@ def fill_in_name(settings: Settings, path: KeyPath, name: str, defaults: Mapping
 def validate(settings: Settings, model: type[M], context: Mapping[str, Any] | None = None) -> M:
     """Returns the settings as an instance of ``model``, or raises a ConfigError with every mistake.
 
-    A value that has a problem already is not reported a second time. Names, keys and values of earlier releases are translated,
-    with a notice each.
+    A value that has a problem already is not reported a second time.
     """
     try:
         config = model.model_validate_json(json.dumps(settings.tree), context=context)
     except ValidationError as error:
         if respell(error.errors(), settings.tree, model):  # fixes values with one clear meaning, such as 1_000
             return validate(settings, model, context)
-        older_model = legacy("settings").translate(settings, model)
-        if older_model:
-            return validate(settings, older_model, context)
         known = {problem.path for problem in settings.problems}
         for path, message in explain(error.errors(), settings.tree, model):
             if path not in known and () not in known:  # (): the whole file cannot be read

@@ -18,10 +18,10 @@ from torch.optim import Optimizer
 from disttrain.core.admission import admit_more
 from disttrain.core.complex_pairs import as_reals
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.core.parameters import CONVERTED_LATE, Layout, alignment_of, check_alike, lay_out, move
+from disttrain.core.versions import migration
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.fused_strides import match_strides
 from disttrain.driver.model_state.rounding import in_16_bits
@@ -267,7 +267,7 @@ class WholeWeights(ModelWeights):
     def as_reals(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:
         if not any(state.is_complex() for state in states.values()):
             return dict(states)
-        return legacy("complex_vectors").as_pairs(states, self.parameters, self.strategy.layout)
+        return migration("complex_vectors").as_pairs(states, self.parameters, self.strategy.layout)
 
     def load_vector(self, parameters: Tensor) -> None:
         """Copies ``parameters [1, d]`` into the weights. Up to release 0.4.0, a single process saved them under any strategy."""

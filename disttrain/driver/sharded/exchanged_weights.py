@@ -21,10 +21,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
-from disttrain.core.versions import ATTACH_STATE
+from disttrain.core.versions import ATTACH_STATE, migration
 from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
@@ -307,7 +306,7 @@ class ExchangedWeights(ShardedWeights):
         """Scatters the shard owners' saved ``states`` into the strategy of each process, and returns this process's."""
         rearrange(self.strategy, driver)
         self.strategy.settle()
-        legacy("relayed_states").take_relayed_states(self.strategy, self.part, states)
+        migration("relayed_states").take_relayed_states(self.strategy, self.part, states)
         return self.strategy.shared | self.strategy.local
 
     def restore(self, saved: dict[str, Any]) -> None:

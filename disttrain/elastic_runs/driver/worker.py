@@ -229,7 +229,6 @@ class ElasticWorker:
                 "more": None if self._extras is None else self._extras.capture_extras(),
                 "pace": attached.balancer.state(),
                 "efforts": list(self.status.efforts),
-                **self._strategy.context.optimizer_kind.state(),
             }
             if self._has_the_optimizer:
                 snapshot["optimizer"] = whole_state(attached.optimizer, keeps=is_leader)
@@ -256,7 +255,6 @@ class ElasticWorker:
 
         def restore() -> Tensor:
             restore_states(self._strategy, attached.weights.own_part(live, large["state"]), lambda: live)
-            self._strategy.context.optimizer_kind.restore(received)
             for name, buffer in buffers.items():
                 buffer.copy_(received["buffers"][name])
             if not (received["may_keep"] and isinstance(self._strategy, ToleratesLateRounds) and self._strategy.rejoin()):

@@ -12,9 +12,9 @@ from contextlib import closing
 from dataclasses import replace
 
 from disttrain.config import LoadedConfig, RunConfig, dump, load_config
+from disttrain.config.load import continued
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger, write_line
 from disttrain.federated_runs.consortium import continuation, folders, terms
 from disttrain.federated_runs.consortium.interruptions import TO_CONTINUE, Rejoin, rejoin_on_lost_run, run_until_stopped
@@ -38,7 +38,7 @@ def own(loaded: LoadedConfig, hub: str) -> int:
     terms.check(loaded)
     loaded.print_notices(without_a_model="" if terms.sections_with_code(loaded.config) else OWN_CODE)
     address = parse_private_hub(hub)
-    config, folder, before = _owners_run(loaded.config, address)
+    config, folder, before = _owners_run(loaded, address)
     line = replace(before, place=address.place)
     start_cpu(config.launch.threads, 1)
     with folders.locked(folder):
@@ -56,14 +56,14 @@ def own(loaded: LoadedConfig, hub: str) -> int:
                 _ensure_log(config, folder, line, address)
 
 
-def _owners_run(config: RunConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
+def _owners_run(loaded: LoadedConfig, address: HubAddress) -> tuple[RunConfig, RunFolder, OwnerLine]:
     """Returns the pinned config, the folder and the owner's line: of the unfinished run if there is one, else of a new run."""
+    config = loaded.config
     if (folder := folders.earlier(config, str(config.run.name), {"is_over": False})) is not None:
         logger.info(f"continuing the run in {folder.path}; for a new one, name another run.directory")
         earlier = load_config(folder.config).config if folder.config.is_file() else None
         if earlier is not None:
-            config = legacy("defaults").with_kept_fedamd(config, earlier)
-            config = legacy("defaults").with_kept_statistics(config, folder.config)
+            config = continued(loaded, folder.config)
         return config.pinned(earlier), folder, folders.load_owner_line(folder)
     config = config.pinned()
     config.model.check()
@@ -80,7 +80,7 @@ def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
     line, states = replace(before, place=address.place), States(folder.checkpoints)
     with open_as_owner(line) as store:
         found = continuation.examine(store, states)
-    published = found.config or (terms.for_sites(_stored_config(folder)) if folder.config.is_file() else "")
+    published = found.config or (terms.for_sites(load_config(folder.config).config) if folder.config.is_file() else "")
     if changed := terms.differences(config, published):
         raise UserError(f"{folder.path} has an unfinished run with other settings ({'; '.join(changed)}): restore them to "
                         "continue it, or begin another with a new run.directory")  # fmt: skip
@@ -90,12 +90,6 @@ def _ensure_log(config: RunConfig, folder: RunFolder, before: OwnerLine, address
         logger.info(f"{found.fault}, so it goes on from {folder.path}, which has round {start}. {words_for_sites(before, line)}")
     elif before.place != line.place:
         logger.info(f"the run's hub has another address now. {words_for_sites(before, line)}")
-
-
-def _stored_config(folder: RunFolder) -> RunConfig:
-    """Returns the config in a run's folder, with the defaults that its release had for later settings."""
-    config: RunConfig = legacy("defaults").with_kept_statistics(load_config(folder.config).config, folder.config)
-    return config
 
 
 def _run_owner_on_log(config: RunConfig, folder: RunFolder, line: OwnerLine, stop: StopRequest) -> int:

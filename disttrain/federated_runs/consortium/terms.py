@@ -14,10 +14,9 @@ from disttrain.config import ConfigError, LoadedConfig, RunConfig
 from disttrain.config.load import OWN_SECTIONS, STAMP, STAMP_PATTERN
 from disttrain.config.published import load_published
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.settings.paths import Origin, dotted, leaves
-from disttrain.core.versions import CONFIG
+from disttrain.core.versions import CONFIG, migration
 from disttrain.federated_runs.simulated.run import UNUSED
 from disttrain.recording.yaml import read_yaml, write_yaml
 from disttrain.tasks.huggingface_files import is_name
@@ -114,8 +113,8 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     It imports the modules that the owner's config names, so the user must have approved them.
     """
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
-    if isinstance(section := tree.get("federated"), dict) and "moving" not in section:  # an owner of 0.3.0 has published it
-        tree = legacy("migrations").with_only_statistics(tree)
+    if isinstance(section := tree.get("federated"), dict) and "moving" not in section:  # a run that 0.3.0 has begun
+        tree = migration("steps").with_only_statistics(tree)
     fixed = [key for key in named if key not in SITES_OWN and (_is_in(key, FIXED) or key == "training")]
     if fixed:  # the section training has fixed keys too
         raise UserError(f"{fixed[0]} {OWNER_DECIDES}: leave it out")
@@ -132,7 +131,7 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     for key, value in _flat(tree).items():  # an override of a whole section replaces the fixed keys in it too
         if key in FIXED and _is_in(key, named) and settings.get(key) != value:
             raise UserError(f"{key} {OWNER_DECIDES}: override single keys of its section, and not the whole section")
-    _refuse_files(settings, named)  # loading translates the keys of earlier releases
+    _refuse_files(settings, named)  # loading may translate retired keys
     for source in getattr(loaded.config.model, "sources", []):  # an adapter on Hugging Face names its base model
         _refuse_files({"model.path": source.name}, named)
     check(loaded)

@@ -93,8 +93,6 @@ def begin_a_new_log(line: OwnerLine, address: HubAddress, spec: RunSpec | None) 
         store = PrivateStore(hub, line, line.secret)
         connection, editor = Connection(store, BRIEF), MemberListEditor(store)
         connection.repeat(partial(hub.register, address.secret, is_private=True))
-        if connection.last("attempt/") is None:
-            raise UserError(f"the hub at {line.place} is too old to continue a run: upgrade disttrain there, and start it again")
         connection.repeat(partial(editor.change, lambda members: members.model_copy(update={"is_over": False})))
         before = connection.first_free("attempt/", 0)
         for folder in PAYLOADS:

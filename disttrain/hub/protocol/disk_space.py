@@ -1,6 +1,6 @@
 """Checks at a run's start that it fits on its hub's disk, and detects when a full disk stalls it.
 
-Only a hub reports its free space. With a bucket, a folder or a hub of an earlier release, nothing here has any effect.
+Only a hub reports its free space. With a bucket or a folder, nothing here has any effect.
 """
 
 from collections.abc import Iterator

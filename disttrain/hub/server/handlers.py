@@ -14,6 +14,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from disttrain import __version__
 from disttrain.core.log import logger
 from disttrain.hub.server.access_control import Gate
 from disttrain.hub.server.disk import Disk
@@ -160,9 +161,11 @@ class HubServer(web.Server):
         if request.headers.get(START_HEADER, ANY_START) not in (ANY_START, self._start):
             raise Declined(428, "it has started again")
         self._admit(request, run, name)
+        if START_HEADER not in request.headers:
+            raise Declined(400, f"it has disttrain {__version__}, and this host a release before 0.3.0: upgrade disttrain here")
         is_prefix = not name or name.endswith("/")
         (check_prefix if is_prefix else check_name)(name)
-        entry = _IN_A_SERIES.fullmatch(name) if START_HEADER in request.headers else None
+        entry = _IN_A_SERIES.fullmatch(name)
         number = int(entry["number"]) if entry and entry["number"] else None
         match request.method, is_prefix:
             case "POST", _ if name in ("", AS_PRIVATE):
@@ -188,7 +191,7 @@ class HubServer(web.Server):
             case "DELETE", True:
                 await asyncio.to_thread(self._disk.delete, run, name)
                 return _response(204)
-            case "DELETE", False if START_HEADER in request.headers:
+            case "DELETE", False:
                 await asyncio.to_thread(self._disk.forget, run, name)
                 return _response(204)
         raise Declined(405, "it does not know this request")

@@ -76,6 +76,8 @@ class _Requests:
             said = f"{self.place} cannot be reached: another server answers there, with status {answer.status}"
             # nginx answers 500 when it has no free connection.
             raise Unreachable(said + _PROXY_ADVICE * (answer.status == 500 and not self._is_pinned))
+        if START_HEADER not in answer.headers:
+            raise Refused(f"{self.place} has a release before 0.3.0: upgrade disttrain there, and start it again")
         if answer.status not in expected:
             kind = KeyChanged if answer.status == 409 else Unreachable if is_transient(answer.status) else Refused
             raise kind(f"{self.place} refuses: {printable(answer.body.decode(errors='replace'))}")
@@ -100,15 +102,13 @@ class HubStore(Store):
         self._requests = _Requests(place, run or secret.run, secret, self.traffic)
         self._lock = threading.Lock()
         self._witnesses = SeenObjects()
-        self._start = ANY_START  # the id of the hub's start; a hub of an earlier release sends none
+        self._start = ANY_START  # the id of the hub's start, from its first answer on
         self._ended_start = ""  # the id of a start that is known to be over
         self._loss = ""
 
     def register(self, hub_secret: Secret, is_private: bool = False) -> None:
         """Makes the hub keep this run. That takes the hub's own secret, which the run's members need not know."""
-        path, expected = (AS_PRIVATE, (201, 405)) if is_private else ("", (201,))
-        if self._requests.make("POST", path, expected, b"", token=hub_secret.token).status == 405:
-            raise Refused(f"{self._requests.place} is too old for private runs: upgrade disttrain there, and start it again")
+        self._requests.make("POST", AS_PRIVATE if is_private else "", (201,), b"", token=hub_secret.token)
 
     def create(self, name: str, data: bytes) -> bool:
         check_name(name)
@@ -138,8 +138,7 @@ class HubStore(Store):
 
     def forget(self, name: str) -> None:
         check_name(name)
-        if self._start != ANY_START:
-            self._make("DELETE", name, (204,))
+        self._make("DELETE", name, (204,))
 
     def room(self) -> DiskSpace | None:
         if (data := self.get(ROOM)) is None:
@@ -158,10 +157,10 @@ class HubStore(Store):
             start = self._start
             answer = self._requests.make(method, path, (*expected, 428), body, start=start, **limits)
             if answer.status == 428:
-                self._check_restart(start, answer.headers.get(START_HEADER, ANY_START))
+                self._check_restart(start, answer.headers[START_HEADER])
                 continue
             with self._lock:
-                answered = answer.headers.get(START_HEADER, self._start)
+                answered = answer.headers[START_HEADER]
                 if self._start == ANY_START:
                     self._start = answered
                 elif answered != self._start or answered == self._ended_start:

@@ -25,8 +25,9 @@ allows it. There a ``PUT`` may get 409: the object is sealed with an old key.
 The ``PUT`` of a heartbeat deletes those of its sender that `numbering.py` calls needless.
 
 Every answer has the random id of the hub's present start in ``START_HEADER``. A client sends the last id for which it has found
-the run complete, and gets 428 if the hub has restarted since. Only a client that sends this header is served series (see
-`base.py`): it gets 410 for a ``GET``, and 412 for a ``PUT``, of a missing object that is not the last of its series.
+the run complete, and gets 428 if the hub has restarted since. A client or a hub without this header is refused as too old.
+
+A missing object that is not the last of its series (see `base.py`) gets 410 for a ``GET``, and 412 for a ``PUT``.
 
 Other answers have a sentence for the user as their body. 408, 428, 429 and those from 500 on are transient, the others permanent.
 """
@@ -44,7 +45,6 @@ ANY_START = "any"
 LAST = "last"
 ROOM = "room"
 OF_THE_REVOKED = "revoked/"
-"""A hub of an earlier release takes ``ROOM`` and this name for an object and a folder that it does not have."""
 MAX_LISTING_BYTES = 64 * 2**20
 AS_PRIVATE = "private"
 NO_SUCH_RUN = "it has no run with this secret: the line is for another hub, or the run was deleted"

@@ -431,21 +431,17 @@ class Auto(
         return self.rounds.arrangement | inner | {name: int(value) for name, value in own.items()}
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
-        """Restores the saved way, and the ways that the run may choose. Up to 0.3.0, the way was saved as ``gradients``."""
+        """Restores the saved way, and the ways that the run may choose."""
         if self.shards is None and saved.get("needs_peers") and self.world.has_others:
             raise UserError("auto has been averaging gradients between sharded hosts, which needs equally many processes on "
                             "each: resume on such hosts, or start from the weights by training.initial_weights")  # fmt: skip
         if self.shards is not None and not saved.get("has_peers"):  # the saved run could only make rounds, and that stays so
             self.shards = None
             self.averages_gradients = False
-        if "way" in saved:
-            way = Gradients(saved["way"])
-        else:
-            earlier_ways = [Gradients.EXACT, Gradients.CAST, Gradients.TWO_BITS, Gradients.LATE]
-            way = earlier_ways[saved.get("gradients", 0)]
+        way = Gradients(saved.get("way", Gradients.EXACT))
         may_compress = self.config.compresses_gradients and bool(saved.get("may_compress"))
         self._chooser.allow(may_compress=may_compress or way != Gradients.EXACT, may_delay=bool(saved.get("may_delay", True)))
-        self._set_way(way, has_full_errors=bool(saved.get("full_errors", True)))
+        self._set_way(way, has_full_errors=bool(saved.get("full_errors")))
         if isinstance(self.delegate, HasArrangement):
             self.delegate.rearrange({**saved, KEEPS_SCALES: 1})
 

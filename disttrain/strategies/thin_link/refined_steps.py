@@ -75,10 +75,6 @@ class RefinedSteps:
         self._has_steps_to_refine = not in_16_bits
         self._provide_refiner()
 
-    def expect_other_steps(self) -> None:
-        self._has_steps_to_refine = False
-        self._refiner = None
-
     def _provide_refiner(self) -> None:
         if self._has_steps_to_refine and self._refiner is None and self.is_on:
             engine = self._engine

@@ -146,7 +146,6 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         """Sets up the momentum pull, the refining and the outer step for an optimizer, before its first step."""
         own_kind = self.context.optimizer_kind.find(optimizer)
         run_kind = self.context.validity.optimizer or own_kind
-        self.context.optimizer_kind.on_change = self._keep_the_saved_kind
         may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows  # the pull needs whole matrices
         self._run_has_pull = run_kind.is_muon and may_pull
         if not isinstance(optimizer, OrthogonalMomentum):
@@ -157,30 +156,15 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
             pull = MomentumPull(optimizer, self)
             if pull.locations:
                 self._pulls.append(pull)
-        self._fit_to_the_optimizer()
+        if own_kind.steps is Steps.NORMALISED:
+            self.expect_adams_steps()
+        self.step_kind = run_kind.steps
+        self._fit_outer(0)
 
     @property
     def _run_kind(self) -> OptimizerKind | None:
         """The kind of optimizer that decides everybody's outer step; None before :meth:`follow`."""
         return self.context.validity.optimizer or self.context.optimizer_kind.own
-
-    def _fit_to_the_optimizer(self) -> None:
-        kinds = self.context.optimizer_kind
-        assert kinds.own is not None
-        if kinds.steps_of(kinds.own) is Steps.NORMALISED:
-            self.expect_adams_steps()
-        else:
-            self._refined.expect_other_steps()
-        self.step_kind = kinds.steps_of(self._run_kind or kinds.own)
-        self._fit_outer(0)
-
-    def _keep_the_saved_kind(self) -> None:
-        """Runs when a restored state changes how optimizers are classified, as one of a release up to 0.3.0 does."""
-        before = self.step_kind
-        self._fit_to_the_optimizer()
-        if self.step_kind is not before:
-            self.context.notify(f"note: strategy.optimizer_kind stays {self.step_kind.value}, as the run has begun with it; "
-                              f"a new run uses {before.value}")  # fmt: skip
 
     def expect_adams_steps(self) -> None:
         self._refined.expect_adams_steps(self.in_16_bits or self.context.weights_have_16_bits or self.x.element_size() == 2)

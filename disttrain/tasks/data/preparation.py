@@ -23,8 +23,8 @@ from disttrain.core.batching import in_batches
 from disttrain.core.component import Config
 from disttrain.core.disk import remove_temporary_files, sha256_of_file
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.forwarding import legacy
 from disttrain.core.log import write_line
+from disttrain.core.versions import migration
 from disttrain.recording.run_folder import write_atomically
 from disttrain.tasks.data.base import Tokens
 from disttrain.tasks.data.documents import BATCH_BYTES
@@ -234,7 +234,7 @@ def _progress_of_same_plan(folder: Path, plan: dict[str, Any]) -> PreparationPro
     _refuse_other_plan(folder, versions.PREPARATION.upgraded(stored, path), plan)
     progress = _read_progress(folder / PROGRESS)
     if versions.PREPARATION.version_of(stored, path) == 1:
-        legacy("preparation_1").refuse_misread(folder, plan, progress)
+        migration("preparation_1").refuse_misread(folder, plan, progress)
         write_atomically(path, json.dumps(plan | versions.PREPARATION.stamp))
     return progress
 

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 
 from disttrain.core.dtensors import is_sharded
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.forwarding import legacy
 from disttrain.core.frozen_base import base_of, copy_sharing_base, left_out
 from disttrain.core.hashes import sha256_of
+from disttrain.core.versions import migration
 from disttrain.recording.weights import load_weights
 from disttrain.tasks.data.base import CERTAIN, UNSCORED, PairTask
 from disttrain.tasks.objectives.base import LogitsObjective, Model, objectives, token_losses
@@ -97,7 +97,7 @@ class Preference(LogitsObjective):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         saved = state_dict["reference"]
-        if saved != self._sha256 and not legacy("references").was_rounded(self._reference, self._sha256, saved):
+        if saved != self._sha256 and not migration("references").was_rounded(self._reference, self._sha256, saved):
             files = "training.initial_weights" + " or objective.loss.origin" * isinstance(self.loss, INPO)
             raise UserError(f"the reference model differs from the checkpoint's: model.path or {files} has changed since "
                             "the run began. Restore it, or set another run.directory")  # fmt: skip

@@ -21,7 +21,7 @@ class SettingNames(NamedTuple):
     keys: dict[str, dict[str, list[str]]]
     """The keys of each strategy and optimizer, by section and name."""
     words: list[str]
-    """All that means something in any place, or has done so in an earlier release. No such word is taken for a misspelling."""
+    """All that means something in any place. No such word is taken for a misspelling."""
 
 
 @cache

@@ -38,8 +38,7 @@ from torch import Tensor
 
 from disttrain.core.disk import sha256_of_file, sync_folder
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
-from disttrain.core.versions import CHECKPOINT, Fresh, Stored
+from disttrain.core.versions import CHECKPOINT, Fresh, Stored, migration
 from disttrain.recording.run_folder import step_folder, write_atomically
 
 PIECE_BYTES = 2**25
@@ -433,7 +432,7 @@ class Manifest:
             raise damaged
         version = CHECKPOINT.version_of(stored, folder)
         if version < 5:  # before it, files had other names, and manifests no digest
-            return legacy("format_1").manifest_of(folder, stored, damaged)
+            return migration("format_1").manifest_of(folder, stored, damaged)
         if stored.pop("sha256", None) != _digest(stored):
             raise damaged
         return cls(

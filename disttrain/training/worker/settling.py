@@ -1,4 +1,4 @@
-"""Resolves what a config leaves open when a run starts: a pretrained model's commit, a needless ``auto``, and the precision.
+"""Resolves what a config leaves open when a run starts: a pretrained model's commit, and a needless ``auto``.
 
 All workers must call the ``settle`` functions, which exchange worker 0's choice where the workers could differ.
 """
@@ -54,16 +54,7 @@ def settle_model(config: RunConfig, handshake: Handshake) -> RunConfig:
 
 def settle(config: RunConfig, handshake: Handshake) -> RunConfig:
     """Returns the resolved config, which the run uses and writes to its folder."""
-    return settle_precision(settle_strategy(settle_model(config, handshake), handshake), handshake)
-
-
-def settle_precision(config: RunConfig, handshake: Handshake) -> RunConfig:
-    """Lets a resumed run keep fp32, which was the default of earlier releases, unless the config names a precision."""
-    if "precision" in config.training.model_fields_set or not (handshake.resumes and handshake.folder.config.is_file()):
-        return config
-    if load_config(handshake.folder.config).config.training.precision != "fp32":
-        return config
-    return config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
+    return settle_strategy(settle_model(config, handshake), handshake)
 
 
 def settle_strategy(config: RunConfig, handshake: Handshake) -> RunConfig:

@@ -85,15 +85,10 @@ class Rendezvous:
 
     def refuse(self, reason: str) -> UserError:
         """Returns the error for all workers to raise, after a short barrier: the store may end when one worker exits."""
-        self.share_fault(reason)
-        return UserError(reason)
-
-    def share_fault(self, reason: str) -> list[dict[str, Any]]:
-        """Gathers once more, in a form that earlier releases understand too. Returns nothing if a worker has left."""
         self._timeout_seconds = REFUSAL_TIMEOUT_SECONDS
-        with suppress(RuntimeError):
-            return self.gather({"fault": reason, "interface": None})
-        return []
+        with suppress(RuntimeError):  # a worker has left
+            self.gather({"fault": reason})
+        return UserError(reason)
 
     def _missing_from_handshake(self) -> Iterable[int] | None:
         """Returns the workers that have not confirmed the hash of everybody's random number, or None if all have.
@@ -195,8 +190,6 @@ def _refuse_other_releases(rendezvous: Rendezvous, everybody: Sequence[dict[str,
         return
     both = ", ".join(f"{releases[number]} on {everybody[number]['host']}" for number in (0, other))
     reason = f"workers 0 and {other} differ in disttrain: {both}. Install the same version on every host"
-    if any(worker.keys() == {"interface"} for worker in rendezvous.share_fault(reason)):  # 0.4.0 reads it one exchange later
-        rendezvous.share_fault(reason)
     raise rendezvous.refuse(reason)
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from simulations.benchmarks.gpu_step.client import CaseFailed
 
-PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor", "disttrain.training.integrations.attach")
+PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor", "disttrain.integrations.attach")
 
 
 def import_product(checkout: str) -> None:

@@ -154,10 +154,10 @@ def _in_the_drivers_ddp(
     module: nn.Module, optimizer: Optimizer, strategy: str, settings: dict[str, Any], scaler: torch.amp.GradScaler
 ) -> nn.Module:
     """Starts the driver as a config's run does. ``attach`` has no such way, so this one needs the product's inner names."""
-    from disttrain.training.integrations.attach import chosen, connect  # these paths work at every commit
-
     from disttrain.driver.attachment import attach
-    from disttrain.training.worker.handshake import introduce
+    from disttrain.driver.handshake import introduce
+    from disttrain.integrations.beginning import connect
+    from disttrain.integrations.choice import chosen
 
     world = connect(module)
     introduce(world)
@@ -195,7 +195,7 @@ def _optimizer(module: nn.Module, case: Case) -> Optimizer:
 
 def _torchs_muon(module: nn.Module, case: Case) -> Optimizer:
     """Gives it the matrices that the product's Muon would step, except for convolutions, which it refuses."""
-    from disttrain.optim.several import SeveralOptimizers  # early commits lack it
+    from disttrain.optim.several import SeveralOptimizers
 
     matrices: list[nn.Parameter] = []
     others: list[nn.Parameter] = []

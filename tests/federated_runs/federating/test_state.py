@@ -11,10 +11,10 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from disttrain.config import RunConfig, dump
+from disttrain.config.load import continued, load_config
 from disttrain.core import random as keyed
 from disttrain.core.errors import UserError
-from disttrain.core.forwarding import legacy
-from disttrain.core.versions import CHECKPOINT
+from disttrain.core.versions import CHECKPOINT, CONFIG
 from disttrain.federated_runs.clients import first_pass
 from disttrain.federated_runs.clients.checksums import CHUNK, Checksums
 from disttrain.federated_runs.clients.site_model import SiteModel
@@ -242,12 +242,13 @@ def test_a_pattern_that_names_no_untrained_tensor_is_refused():
 def test_the_config_of_an_earlier_run_keeps_its_vectors():
     config = RunConfig.model_validate_json('{"federated": {}}')
     earlier = dump(config).replace("  moving: []\n", "")
-    Path("config.yaml").write_text(earlier)
-    assert legacy("defaults").with_kept_statistics(config, Path("config.yaml")).federated.moving is None
+    Path("config.yaml").write_text(earlier.replace(f"format {CONFIG.version}", "format 11"))
+    Path("study.yaml").write_text("federated: {}")
+    assert continued(load_config("study.yaml"), Path("config.yaml")).federated.moving is None
     assert terms.at_a_site(earlier, []).federated.moving is None
     assert terms.at_a_site(terms.for_sites(config), []).federated.moving == ()
     saved = CHECKPOINT.upgraded({"format": 14, "shared": {"config": {"federated": {}}}}, "a checkpoint")
-    assert saved["shared"]["config"]["federated"] == {"moving": None}
+    assert saved["shared"]["config"]["federated"]["moving"] is None
 
 
 def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_rest(caplog, monkeypatch):

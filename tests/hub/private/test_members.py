@@ -133,8 +133,8 @@ def test_a_run_in_which_a_site_still_trains_is_not_continued(study):
 
 
 def test_a_hub_of_an_earlier_release_is_not_given_a_log_that_nobody_would_find(study, monkeypatch):
-    monkeypatch.setattr("disttrain.hub.server.handlers.START_HEADER", "Unknown")
-    with pytest.raises(UserError, match="too old to continue a run"):
+    monkeypatch.setattr("disttrain.hub.server.handlers.START_HEADER", "Unknown")  # so it sends none
+    with pytest.raises(UserError, match=r"has a release before 0\.3\.0: upgrade disttrain there"):
         continue_scripts(study.line, parse_private_hub(study.hub.address))
 
 

@@ -10,12 +10,10 @@ from disttrain.hub.protocol import cleanup, rules, run_state
 from disttrain.hub.protocol.connection import Timeouts
 from disttrain.hub.protocol.messages import Contribution, Notice, Record, Summary
 from disttrain.hub.protocol.notices import Notices
-from disttrain.hub.protocol.run_state import NOTICES_IN_A_SUMMARY, RunState, new_spec
-from disttrain.hub.store.hub_client import HubStore
+from disttrain.hub.protocol.run_state import NOTICES_IN_A_SUMMARY, new_spec
 from disttrain.recording.status.watch import fetch_view
 from tests.hub.protocol.workers import QUICK, BucketRun, HubRun, Run, notices_of
 from tests.hub.protocol.written_runs import pause_often
-from tests.waiting import wait_until
 
 KINDS = st.sampled_from(["load", "pause", "ready", "ready", "gone", "call", "here", "coordinates", "resigns", "stop"])
 
@@ -118,14 +116,3 @@ def test_a_hub_keeps_few_records_and_notices_and_a_sleeper_and_status_do_without
         view = fetch_view(run.new_store(), QUICK)
         assert (view.state, view.exchanges) == ("finished", run.rounds)
         assert view.curves.sent[0][0] <= 16
-
-
-def test_a_hub_of_an_earlier_release_keeps_everything(short_memory, tmp_path, monkeypatch):
-    """That hub ignores the header by which a client asks for series, and sends none."""
-    monkeypatch.setattr("disttrain.hub.server.handlers.START_HEADER", "Unknown")
-    with closing(HubRun(1, rounds=40, size=8, folder=tmp_path)) as run:
-        assert len(run.start().end()) == 40
-        with HubStore(run.line.place, run.line.secret) as store:
-            assert store.last("record/") is None
-        with closing(RunState.open(run.new_store())) as state:
-            wait_until(lambda: state.newest.number == 40)

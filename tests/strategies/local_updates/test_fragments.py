@@ -179,9 +179,12 @@ def test_a_fragment_is_exchanged_once_in_a_period_and_lands_when_the_delay_is_ov
     )
 
 
-@pytest.mark.parametrize(("period", "delay"), [(4, 0), (4, 2), (7, 6)])
+@pytest.mark.parametrize(("period", "delay"), [(4, 1), (4, 2), (7, 6)])
 def test_a_delay_changes_no_byte(period, delay):
-    assert exchanged_and_landed(3, period, delay, 30)[0] == exchanged_and_landed(3, period, 0, 30)[0]
+    sent, landed = exchanged_and_landed(3, period, delay, 30)
+    sent_at_once, landed_at_once = exchanged_and_landed(3, period, 0, 30)
+    assert landed != landed_at_once
+    assert sent == sent_at_once
 
 
 def test_one_fragment_is_a_view_of_the_whole_vector():

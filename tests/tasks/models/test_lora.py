@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import leave_out_frozen, left_out, sha256_of_base
 from disttrain.core.modules import train_only
-from disttrain.recording.weights import export_weights, load_weights, stored_weights
+from disttrain.recording.weights import export_weights, load_weights
 from disttrain.tasks.data.base import CERTAIN, UNSCORED
 from disttrain.tasks.models import HuggingFaceConfig, Lora, huggingface
 from disttrain.tasks.objectives import NextToken, Preference
@@ -141,10 +141,6 @@ def test_what_is_loaded_from_an_export_is_what_was_trained(base, tmp_path, lora)
         assert GENERATION.items() <= json.loads((folder / "generation_config.json").read_text()).items()
         again = HuggingFaceConfig(path=str(folder)).build(TASK)
         torch.testing.assert_close(again(TOKENS), expected, atol=1e-5, rtol=0)
-    with pytest.deprecated_call():
-        settings, weights = model.in_transformers(stored_weights(module, whole=True))
-    assert settings["dtype"] == "float32"
-    torch.testing.assert_close(weights, stored_weights(theirs), atol=0, rtol=0)
     if lora is None:
         with pytest.raises(UserError, match="has trained no adapter"):
             export_run(run, adapter=True)

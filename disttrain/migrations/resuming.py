@@ -1,0 +1,150 @@
+"""A resumed run takes from its stored config what the user has not set. So a default that changes never changes a begun run."""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError
+
+from disttrain.config.published import names_code
+from disttrain.config.schema import RunConfig
+from disttrain.core.component import ComponentConfig, Config
+from disttrain.core.errors import UserError
+from disttrain.core.following_defaults import FollowingDefaults
+from disttrain.core.settings.paths import KeyPath, dotted, leaves
+from disttrain.core.settings.validation import DEFAULT, STORED, Settings
+from disttrain.migrations import format_1
+from disttrain.migrations.retired_settings import translate
+from disttrain.migrations.steps import config_in_checkpoint
+from disttrain.recording.run_folder import RunFolder, step_folder
+from disttrain.training.checkpoint.store import SHARED, CheckpointError, CheckpointStore, Manifest
+
+Tree = dict[str, Any]
+OF_ONE_START = (
+    "run", "launch", "recording", "training.resume", "training.stop_after", "checkpoint.every", "checkpoint.keep",
+    "training.compile", "training.gradient_accumulation", "strategy.offload", "model.gradient_checkpointing",
+)  # fmt: skip
+"""The settings that say how one start runs on its host, and not what is trained. They are never taken."""
+PINNED = ("model.revision", "model.base_revision")
+"""Hosts agree on these after they have met, so that one without a checkpoint gets them too."""
+LENGTHS = (("training", "steps"), ("training", "epochs"))
+
+
+def newest_config(directory: Path) -> Settings | None:
+    """Returns the config in a run's newest readable checkpoint, with notices. Unlike config.yaml, every host has that."""
+    store = CheckpointStore(RunFolder(directory).checkpoints, 0, lambda: [0], token="")
+    for step in store.steps():
+        with suppress(CheckpointError, UserError, KeyError):  # the resume reports it
+            manifest = Manifest.read(store.directory / step_folder(step))
+            shared = manifest.facts if isinstance(manifest, format_1.FirstManifest) else manifest.content(SHARED, lazily=True)
+            stored = Settings(config_in_checkpoint(shared["config"], manifest.format, manifest.folder))
+            translate(stored)
+            _add_false_heads(stored.tree, manifest)
+            stored.notices += _corrections(stored.tree["data"], manifest.format)
+            return stored
+    return None
+
+
+def _add_false_heads(stored: Tree, manifest: Manifest) -> None:
+    """Names as heads the matrices that the first release has taken for a GPT's head."""
+    if manifest.format == 1 and stored["model"]["name"] == "gpt":
+        with suppress(SafetensorError, OSError):  # the resume reports it
+            heads = [name for file in (SHARED, manifest.own_file(0)) for name in format_1.false_heads(manifest.path(file))]
+            stored["optimizer"]["roles"] = dict.fromkeys(heads, "head") | stored["optimizer"].get("roles", {})
+
+
+def _corrections(data: Tree, version: int) -> Iterator[str]:
+    """Yields a note for each wrong reading of the ``data`` that was corrected since a checkpoint's ``version``."""
+    if version < 6 and data["name"] in ("answers", "preferences") and data.get("tokenizer") != "bytes":
+        yield "examples get the special tokens of their tokenizer from now on, so the loss may jump a little"
+    if version < 12 and data["name"] == "answers" and data.get("answer") == "completion":
+        yield ("if rows are messages with a role and a text, as OpenAssistant's are, this run has learned them as whole texts. "
+               "They are conversations from now on, so start such a run anew")  # fmt: skip
+
+
+def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
+    """Writes into ``settings`` what they leave unset and ``stored`` has otherwise than their ``config``. Returns whether any is.
+
+    Code is never taken: a folder must not choose what a command imports.
+    """
+    settings.notices += [notice for notice in stored.notices if notice not in settings.notices]
+    _refuse_moving_tensors(config, stored.tree)
+    left_out = [*OF_ONE_START, *PINNED]
+    if config.training.own_data or stored.get(("training", "own_data")):  # the stored config may be that of another host
+        left_out.append("data")
+    if any(_is_set(settings, key) for key in LENGTHS):
+        left_out += map(dotted, LENGTHS)
+    unset = dict(_unset(settings, config, stored.tree, (), left_out))
+    now = config.model_dump(mode="json")
+    differing = {path: value for path, value in unset.items() if value != _at(now, path)}
+    for path, value in differing.items():
+        shown = value.get("name", value) if isinstance(value, dict) else value
+        shown = shown if isinstance(shown, str) and shown else json.dumps(shown)
+        settings.notices.append(f"{dotted(path)} stays {shown}, as in the run's stored config")
+    # Defaults follow each other inside a section, so all of its settings are written if one differs.
+    sections = {path[0] for path in differing}
+    for path, value in unset.items():
+        if path[0] in sections:
+            _write(settings, now, path, value)
+    return bool(differing)
+
+
+def _unset(settings: Settings, config: Any, stored: Tree, path: KeyPath, left_out: list[str]) -> Iterator[tuple[KeyPath, Any]]:
+    """Yields the path and stored value of each setting that may be taken, below the section ``config`` at ``path``."""
+    following = _following_a_change(settings, config, stored, path)
+    for key, was in stored.items():
+        inner = (*path, key)
+        value = getattr(config, key, None)
+        if dotted(inner) in left_out or key in following:
+            continue
+        is_a_section = isinstance(value, Config) and isinstance(was, dict)
+        is_another_component = is_a_section and isinstance(value, ComponentConfig) and was.get("name") != value.name
+        if is_a_section and not is_another_component:
+            yield from _unset(settings, value, was, inner, left_out)
+        elif names_code(dotted(inner), was):
+            continue
+        elif is_another_component and not _is_set(settings, (*inner, "name")):
+            written = settings.get(inner) or {}
+            yield inner, was | {name: each for name, each in written.items() if _is_set(settings, (*inner, name))}
+        elif not is_a_section and not _is_set(settings, inner):
+            yield inner, was
+
+
+def _following_a_change(settings: Settings, config: Config, stored: Tree, path: KeyPath) -> set[str]:
+    """Returns the keys whose defaults follow a setting that the user has changed, as quantized's compressor follows its bits."""
+    if not isinstance(config, FollowingDefaults):
+        return set()
+    given = {key: value for key, value in (settings.get(path) or {}).items() if _is_set(settings, (*path, key))}
+    now = config.defaults_for(given)
+    before = config.defaults_for({key: stored.get(key, value) for key, value in given.items()})
+    return {key for key in now.keys() | before.keys() if now.get(key) != before.get(key)}
+
+
+def _is_set(settings: Settings, path: KeyPath) -> bool:
+    """Whether the user has written the setting at ``path``, or one inside it. A section's own origin does not count for it."""
+    return any(origin != DEFAULT for written, origin in settings.origins.items() if written[: len(path)] == path)
+
+
+def _at(tree: Tree, path: KeyPath) -> Any:
+    return Settings(tree).get(path)
+
+
+def _write(settings: Settings, now: Tree, path: KeyPath, value: Any) -> None:
+    """Sets a value. A component around it that the user has not written keeps the name that it has ``now``."""
+    section: Any = settings.tree
+    for depth, key in enumerate(path[:-1], start=1):
+        name = _at(now, (*path[:depth], "name"))
+        section = section.setdefault(key, {} if name is None else {"name": name})
+    section[path[-1]] = value
+    for inner, _ in leaves({str(path[-1]): value}, path[:-1]):
+        if not _is_set(settings, inner):
+            settings.origins[inner] = STORED
+
+
+def _refuse_moving_tensors(config: RunConfig, stored: Tree) -> None:
+    """A run with ``federated.moving=null`` merges only running statistics, and its vectors have no place for more."""
+    if config.federated is not None and config.federated.moving and (stored.get("federated") or {}).get("moving", ()) is None:
+        raise UserError("federated.moving: the run that is to go on has no place for these tensors: remove the setting, or "
+                        "begin another run with a new run.directory")  # fmt: skip
