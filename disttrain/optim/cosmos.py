@@ -109,7 +109,7 @@ class COSMOS(OrthogonalMomentum):
         is_chosen = group.get("rank", DEFAULT_RANK) != DEFAULT_RANK
         if is_chosen and any(min(block.shape[-2:]) < group["rank"] for block in blocks(group)):
             message = f"rank={group['rank']} is more than some matrices have: theirs is clamped to their smaller side"
-            warnings.warn(message, stacklevel=5)  # the caller of the constructor, which forwarding.py wraps
+            warnings.warn(message, stacklevel=4)  # the caller of the constructor
 
     def state_shapes(self, shape: tuple[int, ...], group: dict[str, Any]) -> dict[str, tuple[int, ...]]:
         *batch, m, n = shape

@@ -87,7 +87,7 @@ def real_site(line: str, number: int, results: Any) -> None:
         time.sleep(STEP_SECONDS)
         optimizer.step()
         optimizer.zero_grad()
-        marks.append(Mark.of(exchange.strategy.world.log))
+        marks.append(Mark.of(exchange.attached.strategy.world.log))
     exchange.finish()
     results.put((marks[-TIMED_STEPS - LAST_STEPS - 1 : -LAST_STEPS], sha256_of(model.state_dict())))
 

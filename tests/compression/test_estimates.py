@@ -92,7 +92,7 @@ def assert_a_broken_site_is_left_out(line_of, rule):
     assert [each.exchange.summary()["recoveries"] for each in sites] == [0, 0, 1]
     assert len({each.digest for each in sites}) == 1
     assert sites[0].loss < LEARNED
-    return [each.exchange.strategy for each in sites]
+    return [each.exchange.attached.strategy for each in sites]
 
 
 @pytest.mark.parametrize("rule", ["econtrol", pytest.param("ef21", marks=pytest.mark.slow)])

@@ -96,7 +96,7 @@ def evaluating_alone(world):
         if world.rank == 0:
             loop.model.eval()
             loop.loss(0)
-        launched = loop.exchange.strategy._num_sent
+        launched = loop.exchange.attached.strategy._num_sent
         loop.exchange.finish()
     return launched
 
@@ -111,7 +111,7 @@ def ending_early(world):
         as_with_nccl(patch)
         loop = Loop(world, DELAYED)
         loop.train(range(4 + world.rank // 2), clips=False)
-        unsent, strategy, start = [], loop.exchange.strategy, RollCall._start
+        unsent, strategy, start = [], loop.exchange.attached.strategy, RollCall._start
 
         def noting(*arguments):
             unsent.append(len(strategy._portions) - strategy._num_sent)

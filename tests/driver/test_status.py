@@ -13,6 +13,7 @@ from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_counts import StepCounts
 from disttrain.strategies import DDPConfig, Strategy, ThinLinkConfig
+from disttrain.strategies.roles import Rounds
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.timer import StepTimer
 from disttrain.worlds.traffic import Traffic
@@ -99,7 +100,7 @@ def test_a_stop_request_reaches_all_workers_in_the_same_step(workers):
     assert exchanges < step / 10
 
 
-class Late(Alone):
+class Late(Alone, Rounds):
     """Facts are sent at once, and taken later."""
 
     agrees_late = True

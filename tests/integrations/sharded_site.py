@@ -48,7 +48,7 @@ class LoneSite:
         self.exchange = disttrain.attach(
             self.model, self.optimizer, steps=STEPS, join=a_line(folder), scheduler=self.scheduler, **settings
         )
-        if log := getattr(hub_of(self.exchange.strategy.world), "log", None):
+        if log := getattr(hub_of(self.exchange.attached.strategy.world), "log", None):
             send = log.send
 
             def noting(step, payload, progress, *rest, **more):

@@ -64,7 +64,7 @@ class Site:
 
     def note_shares(self):
         """Returns a list that gets the contributors' shares in each mean that arrives from now on."""
-        strategy, shares = round_engine_of(self.exchange.strategy), []
+        strategy, shares = round_engine_of(self.exchange.attached.strategy), []
         strategy.note_arrival = lambda _, attendance: shares.append(attendance.weights.shares)
         return shares
 

@@ -53,7 +53,7 @@ def trained(world):
     for name, settings in CASES.items():
         model, optimizer, exchange = begun(name, **settings)
         train(model, optimizer)
-        traffic = exchange.strategy.world.traffic
+        traffic = exchange.attached.strategy.world.traffic
         assert exchange.finish() is model.module
         before = flat(model)
         train(model, optimizer, range(1))  # a plain loop again: nobody waits for the others
@@ -111,7 +111,7 @@ def copies(world):
     exported = exchange.exported()
     with exported:
         assert torch.equal(flat(averaged.module), flat(model))
-    return exchange.counts.steps, optimizer.param_groups[0]["lr"]
+    return exchange.attached.counts.steps, optimizer.param_groups[0]["lr"]
 
 
 def test_model_and_optimizer_can_be_copied_pickled_averaged_and_scheduled(workers):
@@ -171,7 +171,7 @@ def first_broadcasts(world):
         model = DistributedDataParallel(module, process_group=group, init_sync=init_sync)
         optimizer = torch.optim.SGD(model.parameters())
         exchange = disttrain.attach(model, optimizer, "thin_link")
-        timeout = exchange.strategy.lane.group._get_backend(torch.device("cpu")).options._timeout
+        timeout = exchange.attached.strategy.lane.group._get_backend(torch.device("cpu")).options._timeout
         weights = flat(module)
         train(model, optimizer)
         exchange.finish()

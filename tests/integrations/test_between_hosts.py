@@ -405,7 +405,7 @@ def with_every(strategies):
             model(torch.randn(2, 1024)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-        exchange.strategy.settle()
+        exchange.attached.strategy.settle()
         dist.barrier()
         after = left_this_host(), exchange.traffic.host_bytes
         bits[name] = [8 * (last - first) / 4 / model.module.weight.numel() for first, last in zip(before, after, strict=True)]

@@ -48,7 +48,7 @@ def plain(steps=64, slower=lambda step: 1, seconds=0.0, asks=True, state=None, s
     if state is not None:
         exchange.load_state_dict(copy.deepcopy(state[1]))  # an optimizer keeps the very tensors
     for step in range(state[0] if state else 0, steps):
-        found["work"][step] = None if exchange.strategy.work is None else float(exchange.strategy.work)
+        found["work"][step] = None if exchange.attached.strategy.work is None else float(exchange.attached.strategy.work)
         if not asks or exchange.trains():
             loss(model, step).backward()
             time.sleep(seconds * (slower(step) if rank() else 1))
@@ -406,7 +406,7 @@ def site_that_asks(folder, line):
             own_steps.append((exchange.step, digest(module)))
         optimizer.step()
         optimizer.zero_grad(set_to_none=False)
-        time.sleep(0.5 * (number == 0 and exchange.step < 48 and len(exchange.strategy.world.members) < 2))
+        time.sleep(0.5 * (number == 0 and exchange.step < 48 and len(exchange.attached.strategy.world.members) < 2))
     return digest(exchange.finish()), own_steps
 
 

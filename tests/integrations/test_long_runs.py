@@ -130,7 +130,7 @@ def with_a_slow_newcomer(folder, text, strategy):
             make_step(model, optimizer)
             time.sleep(0.01)
             (folder / "begun").touch()
-            if number == 2 and not has_asked and len(exchange.strategy.world.log.last.contributors) == 2:
+            if number == 2 and not has_asked and len(exchange.attached.strategy.world.log.last.contributors) == 2:
                 has_asked = True
                 ask_to_stop(text)
         exchange.finish()

@@ -71,7 +71,7 @@ def jobs_and_first_gradients(loop):
         if output.requires_grad:
             output.register_hook(lambda _: events.append("first"))
 
-    wrap(loop.exchange.strategy.gradients, "start", lambda start, *job: (events.append("job"), start(*job))[1])
+    wrap(loop.exchange.attached.strategy.gradients, "start", lambda start, *job: (events.append("job"), start(*job))[1])
     loop.model.first.register_forward_hook(note_the_gradient)
     return events
 
@@ -154,7 +154,7 @@ def with_idle_experts(world):
     idle = loop.model.blocks[1].experts[1].weight
     for step in range(3):
         weights = loop.train([step], backward, clips=False)
-        errors = loop.exchange.strategy.states_by_parameter()["error"]["blocks.1.experts.1.weight"]
+        errors = loop.exchange.attached.strategy.states_by_parameter()["error"]["blocks.1.experts.1.weight"]
         states.append(torch.cat([shard_of(idle).flatten(), errors[0]]))
     loop.exchange.finish()
     strict = Loop(world, {"strategy": "econtrol"})
@@ -180,7 +180,7 @@ def with_a_bad_entry(world):
         parameter.grad = torch.ones_like(parameter)
     shard_of(bias.grad)[0] = torch.nan if world.rank == 3 else 1.0
     assert torch.equal(loop.train([2], lambda *_: None, clips=False), weights)
-    assert all(state.isfinite().all() for state in loop.exchange.strategy.local.values())
+    assert all(state.isfinite().all() for state in loop.exchange.attached.strategy.local.values())
     weights = loop.train([3], clips=False)
     loop.exchange.finish()
     return weights
@@ -198,7 +198,7 @@ def test_a_bad_entry_in_one_shard_skips_the_step_in_all_processes_and_enters_no_
 def recorded(world, reducer):
     """Returns the layouts, and this process's gradients before and after the exchange, in each step."""
     loop, steps = Loop(world, {"strategy": "econtrol", "reducer": reducer}, mesh=mesh_of(world.size // 2, 2)["b"]), []
-    apart, layout = Loop(world, mesh=mesh_of(world.size // 2, 2)["b"]), loop.exchange.strategy.layout
+    apart, layout = Loop(world, mesh=mesh_of(world.size // 2, 2)["b"]), loop.exchange.attached.strategy.layout
 
     def gradients(each):
         named = dict(each.model.named_parameters())
@@ -286,9 +286,9 @@ def ending_at_once_after_fsdps_all_reduce(world):
     loop = Loop(world, {"strategy": "ddp"})
     loop.train(range(2))
     with pytest.MonkeyPatch.context() as patch:  # as if the other host had gone on
-        patch.setattr(loop.exchange.weights._roll, "catch_up", lambda steps, skip_step: skip_step())
+        patch.setattr(loop.exchange.attached.weights._roll, "catch_up", lambda steps, skip_step: skip_step())
         with pytest.raises(UserError, match="give them equally many batches, or use the strategy ddp_cast"):
-            loop.exchange.catch_up()
+            loop.exchange.attached.catch_up()
     loop.exchange.finish()
 
 

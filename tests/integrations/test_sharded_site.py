@@ -28,7 +28,7 @@ def history(world, folder, optimizer, settings, dtype=torch.float32):
     weights += [site.weights, site.train_to(STEPS)]
     site.optimizer.step()  # one too many
     site.exchange.finish()
-    return torch.stack([*weights, site.weights]), site.sent, site.exchange.strategy.description
+    return torch.stack([*weights, site.weights]), site.sent, site.exchange.attached.strategy.description
 
 
 @pytest.fixture

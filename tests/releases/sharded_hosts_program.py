@@ -39,7 +39,7 @@ def train(steps):
 def states_of_shard_owners():
     pieces, shapes = exchange.attached.pieces(), {name: parameter.shape for name, parameter in model.named_parameters()}
     for name in [name for name in pieces if name.startswith("server_error")]:
-        parts = exchange.strategy.config.compressor.parts(shapes[name.split()[2]], HOSTS)
+        parts = exchange.attached.strategy.config.compressor.parts(shapes[name.split()[2]], HOSTS)
         by_server = torch.zeros(1, HOSTS, parts.numel)
         by_server[:, rank // 2] = pieces.pop(name)
         pieces[name.replace("server_error", "server_error_spread")] = parts.join(by_server)

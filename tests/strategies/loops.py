@@ -29,7 +29,7 @@ class Loop:
         self.model = DistributedDataParallel(self.module) if in_ddp else self.module
         self.optimizer = torch.optim.AdamW(self.module.parameters(), lr=0.01)
         self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, pace="equal", **settings)
-        self.exchange.strategy.context.knows_the_loop |= is_known  # as in a Trainer, so that auto may take the delay
+        self.exchange.attached.strategy.context.knows_the_loop |= is_known  # as in a Trainer, so that auto may take the delay
 
     def batch(self, step):
         return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + self.rank))
@@ -49,6 +49,6 @@ class Loop:
 
     @property
     def errors(self):
-        self.exchange.strategy.settle()
-        states = self.exchange.strategy.local | self.exchange.strategy.shared
+        self.exchange.attached.strategy.settle()
+        states = self.exchange.attached.strategy.local | self.exchange.attached.strategy.shared
         return {name: each.clone() for name, each in states.items() if name not in ("trial", "landed")}

@@ -179,7 +179,7 @@ def resumed(world, strategy, settings, calls_parts, saved_after):
     for each, state in zip((again.module, again.optimizer, again.exchange), saved, strict=True):
         each.load_state_dict(state)
     results = straight.train(range(25)), *(each.train(range(saved_after, 25)) for each in (first, again))
-    is_late = delays_gradients(again.exchange.strategy)
+    is_late = delays_gradients(again.exchange.attached.strategy)
     for loop in (straight, first, again):
         loop.exchange.finish()
     return results, is_late
@@ -254,10 +254,10 @@ def under_auto(world, links):
         with logged() as lines:
             loop = Loop(world, "auto", **AUTO_LATE | settings)
             loop.train(range(6))
-            loop.exchange.strategy.settle()
+            loop.exchange.attached.strategy.settle()
             before = loop.exchange.traffic.wire_bytes
             weights = loop.train(range(6, 10))
-            loop.exchange.strategy.settle()
+            loop.exchange.attached.strategy.settle()
             found.append((str(lines), 8 * (loop.exchange.traffic.wire_bytes - before) / 4 / len(weights), weights))
             loop.exchange.finish()
     return found

@@ -48,7 +48,7 @@ def messages(world, steps, cases):
 def train(world, steps, runs):
     torch.manual_seed(0)
     module = nn.Sequential(*[nn.Sequential(nn.Linear(16, 16), nn.ReLU()) for _ in range(6)])
-    runs.total_steps = steps
+    runs.context.total_steps = steps
     ddp = DistributedDataParallel(module, bucket_cap_mb=SMALL_BUCKETS) if runs.reduces_gradients else module
     attached = attach(ddp, runs, world)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)

@@ -102,7 +102,7 @@ class Loop:
 
     def result(self):
         while (step := self.exchange.step) < STEPS:
-            if isinstance(self.exchange.strategy, ForwardOnly):
+            if isinstance(self.exchange.attached.strategy, ForwardOnly):
                 self.optimizer.step(lambda step=step: self.model(self.worker, step))
             else:
                 self.model(self.worker, step).backward()

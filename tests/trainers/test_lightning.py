@@ -327,4 +327,4 @@ def test_pytorch_lightning_alone_is_enough(tmp_path, request):
 def test_a_trainer_can_be_pickled_for_ddp_spawn(tmp_path):
     copy = pickle.loads(pickle.dumps(prepared(tmp_path, workers=1, max_epochs=1)[0]))
     fit(copy)
-    assert copy.callbacks[-1].handle.counts.steps == 8
+    assert copy.callbacks[-1].handle.attached.counts.steps == 8

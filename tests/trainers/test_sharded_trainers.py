@@ -161,7 +161,9 @@ def trainers_in_turn(folder, _, lines, optimizer, kind):
         each = trainer(folder, STEPS, eval_strategy="steps", eval_steps=4, **settings)
         exchange = disttrain.attach(each, optimizer, **joining(line))
         steps = []
-        each.add_callback(callback(on_step_end=lambda *_, steps=steps, exchange=exchange: steps.append(exchange.counts.steps)))
+        each.add_callback(
+            callback(on_step_end=lambda *_, steps=steps, handle=exchange: steps.append(handle.attached.counts.steps))
+        )
         each.train(resume_from_checkpoint=checkpoint)
         assert is_sharded(each.model.lm_head.weight)
         first = 6 if checkpoint else 1

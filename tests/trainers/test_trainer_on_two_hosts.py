@@ -252,16 +252,16 @@ def handles(folder):
     each.add_callback(callback(on_step_end=lambda state, _: state.global_step == 4 and evaluated.append(each.evaluate())))
     exchange = disttrain.attach(each, strategy="thin_link", period=2, steps=99, seed=7, scaler=torch.amp.GradScaler("cpu"))
     with pytest.raises(AttributeError, match=r"call train\(\) or fit\(\) first"):
-        _ = exchange.strategy
+        _ = exchange.attached.strategy
     each.train()
     assert exchange.finish() is each.model
-    assert exchange.traffic is exchange.strategy.world.traffic is exchange.attached.strategy.world.traffic
+    assert exchange.traffic is exchange.attached.strategy.world.traffic
     model = torch.nn.Linear(1, 1)
     of_a_loop = disttrain.attach(model, torch.optim.SGD(model.parameters()), "thin_link")
     of_a_loop.finish()
     return {
         "alike": type(exchange) is type(of_a_loop),
-        "seed": exchange.strategy.seed,
+        "seed": exchange.attached.strategy.seed,
         "steps": exchange.summary()["steps"],
         "said": received(),
         "saved": saved,

@@ -25,9 +25,9 @@ def site(folder, line):
 
     class Noting(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
-            is_alone = len(exchange.strategy.world.site_slots) < 2
+            is_alone = len(exchange.attached.strategy.world.site_slots) < 2
             time.sleep(1.0 if is_alone else STEP_SECONDS)
-            entry = [len(exchange.strategy.world.log.last.contributors), exchange.traffic.exposed_seconds]
+            entry = [len(exchange.attached.strategy.world.log.last.contributors), exchange.traffic.exposed_seconds]
             with (folder / "steps").open("a") as file:
                 file.write(json.dumps(entry) + "\n")
             control.should_evaluate = (folder / "evaluate").exists()

@@ -118,7 +118,7 @@ def attaches_with_differences(world):
 
     period = refusal(attach, "local_sgd", period=2 + world.rank)
     rate = refusal(attach, "ddp", lr=0.1 * (1 + world.rank))
-    return period, rate, attach("local_sgd", lr=0.1 * (1 + world.rank), seed=7 + world.rank).strategy.seed
+    return period, rate, attach("local_sgd", lr=0.1 * (1 + world.rank), seed=7 + world.rank).attached.strategy.seed
 
 
 def test_attach_names_a_difference_too(workers):

@@ -43,7 +43,7 @@ def trained(world, error, steps_between=4, strategy="ddp"):
 
     optimizer.register_step_post_hook(err)
     exchange = disttrain.attach(model, optimizer, strategy)
-    traffic = exchange.strategy.world.traffic
+    traffic = exchange.attached.strategy.world.traffic
     before = traffic.wire_bytes
     torch.manual_seed(1 + world.rank)
     for _ in range(4):

@@ -58,7 +58,7 @@ def attached_as_under_lightning(version, has_two_hosts):
             model(torch.ones(1, 8, device=CUDA)).sum().backward()
             optimizer.step()
             exchange.finish()
-            return len(gpu.connected), exchange.strategy.world.traffic.state()["exposed_seconds"]
+            return len(gpu.connected), exchange.attached.strategy.world.traffic.state()["exposed_seconds"]
 
 
 @slow

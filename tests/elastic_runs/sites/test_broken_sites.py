@@ -30,8 +30,8 @@ def test_a_first_site_that_goes_wrong_once_is_left_out_and_recovers(line, caplog
     assert (broken.exchange.summary()["recoveries"], healthy.exchange.summary()["recoveries"]) == (1, 0)
     assert "the update of site site0 is" in caplog.text
     assert "goes back to the run's model" in caplog.text
-    assert ("refined" in broken.exchange.strategy.local) == (name == "auto")
-    assert all(each.isfinite().all() for each in broken.exchange.strategy.local.values())
+    assert ("refined" in broken.exchange.attached.strategy.local) == (name == "auto")
+    assert all(each.isfinite().all() for each in broken.exchange.attached.strategy.local.values())
 
 
 class Lookahead(torch.optim.SGD):

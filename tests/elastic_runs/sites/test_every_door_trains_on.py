@@ -57,7 +57,7 @@ def in_a_plain_loop(folder, line, first_site_has=1, is_spoiled=False):
     optimizer = MuonConfig(lr=0.02).build(module)
     exchange = disttrain.attach(model, optimizer, "auto", steps=STEPS, join=line)
     while not exchange.should_stop:
-        outage(exchange.strategy.world)
+        outage(exchange.attached.strategy.world)
         if is_spoiled and (number, outage.steps) == (1, 10):
             module[0].weight.data.fill_(math.nan)
         with torch.autocast("cpu", enabled=number == first_site_has):
@@ -100,7 +100,7 @@ def with_lightning(folder, line):
 
         def training_step(self, batch, _):
             assert self.lr_schedulers().last_epoch == self.global_step
-            outage(exchange.strategy.world)
+            outage(exchange.attached.strategy.world)
             return loss_of(self.network, batch)
 
         def validation_step(self, batch, _):

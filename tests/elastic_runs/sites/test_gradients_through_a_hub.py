@@ -73,7 +73,7 @@ def test_the_shared_estimate_forgets_a_site_that_has_left(line):
 
     first, second = together(line, compressed("ef21"), compressed("ef21", harm=leaves))
     assert (first.error, str(second.error)) == (None, "it has left")
-    strategy = first.exchange.strategy
+    strategy = first.exchange.attached.strategy
     assert strategy.local["estimate"].any()
     torch.testing.assert_close(strategy.shared["mean_estimate"], strategy.local["estimate"])
 

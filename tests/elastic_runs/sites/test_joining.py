@@ -53,7 +53,7 @@ def plain_loop(folder, line, first_site_has):
         own_steps += 1
         on_the_way[exchange.step] = digest(module)
         at_the_end += [digest(module)] * exchange.should_stop
-        pace(folder, exchange.step, exchange.strategy.world)
+        pace(folder, exchange.step, exchange.attached.strategy.world)
     exchange.finish()
     assert at_the_end == [digest(module)] * 2
     loss = loss_of(module, torch.randn(256, 8)).item()
@@ -82,7 +82,7 @@ def with_trl(folder, line):
     class Pacing(TrainerCallback):
         def on_step_begin(self, args, state, control, optimizer, **_):
             rates[state.global_step] = optimizer.param_groups[0]["lr"]
-            pace(folder, state.global_step, exchange.strategy.world)
+            pace(folder, state.global_step, exchange.attached.strategy.world)
 
     usual = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True, "gradient_checkpointing": False}
     arguments = SFTConfig(str(folder / str(number)), max_steps=STEPS, per_device_train_batch_size=2, save_steps=100, **usual)
@@ -124,7 +124,7 @@ def with_lightning(folder, line):
 
         def training_step(self, batch, _):
             assert self.lr_schedulers().last_epoch == self.global_step
-            pace(folder, self.global_step, exchange.strategy.world)
+            pace(folder, self.global_step, exchange.attached.strategy.world)
             return loss_of(self.network, batch)
 
         def configure_optimizers(self):
@@ -162,7 +162,7 @@ def with_accelerate(folder, line):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-        pace(folder, exchange.step, exchange.strategy.world)
+        pace(folder, exchange.step, exchange.attached.strategy.world)
     return digest(exchange.finish()), scheduler.scheduler.last_epoch
 
 
@@ -264,7 +264,7 @@ def lone_trainer(folder):
 
         def lose_the_run(state, _):
             if state.global_step + 1 == cut_off_at:
-                exchange.strategy.world.log.connection.give_up("no answer")
+                exchange.attached.strategy.world.log.connection.give_up("no answer")
 
         trainer.add_callback(callback(on_step_begin=lose_the_run))
         with pytest.raises(CutOff, match="lost the run at step 13: no answer") if cut_off_at else nullcontext():

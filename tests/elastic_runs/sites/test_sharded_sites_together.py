@@ -45,7 +45,7 @@ def process(folder, line, rank, size, kind, fault, seed, strategy, pace):
             fully_shard(part)
     optimizer = OPTIMIZERS[kind](build_param_groups(model))
     exchange = disttrain.attach(model, optimizer, strategy, steps=STEPS, join=line, pace=pace)
-    world, since_go = hub_of(exchange.world), 0
+    world, since_go = hub_of(exchange.attached.world), 0
     if fault == "outage" and not rank:
         cut_the_link(world, lambda: 5 < since_go <= 55)
     torch.manual_seed(os.getpid())

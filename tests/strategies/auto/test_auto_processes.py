@@ -98,7 +98,7 @@ def own_loop(world, wrapped, steps):
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    period, before = exchange.strategy.metrics.get("period"), sha256_of(module.state_dict())
+    period, before = exchange.attached.strategy.metrics.get("period"), sha256_of(module.state_dict())
     exchange.finish()
     return period, before, sha256_of(module.state_dict())
 

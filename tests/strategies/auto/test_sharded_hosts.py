@@ -35,7 +35,7 @@ class Loop:
         self.optimizer = (optimizer or AdamWConfig(lr=0.01)).build(self.model)
         given = {} if budget is None else {"link": round(budget * PARAMETERS), "step_time": 1.0}
         self.exchange = disttrain.attach(self.model, self.optimizer, "auto", pace="equal", **given, **settings)
-        self.strategy = self.exchange.strategy
+        self.strategy = self.exchange.attached.strategy
         self.strategy.context.knows_the_loop = budget != BUDGETS[Gradients.TWO_BITS]  # then auto may take the delay
 
     def backward(self, step):

@@ -99,11 +99,11 @@ def test_whoever_sends_most_counts(topology: TopologyConfig):
 
 def test_too_small_a_budget():
     one = DPSGDConfig(topology=RingConfig(), communication=BudgetConfig(bytes=100)).build()
-    one.total_steps = 10
+    one.context.total_steps = 10
     with pytest.raises(ValueError, match=r"does not pay for a single round: give at least 173$"):
         begun(one, 5, np.zeros(D))
     one = DPSGDConfig(topology=RingConfig(), communication=BudgetConfig(bytes=95), merge=False).build()
-    one.total_steps = 10
+    one.context.total_steps = 10
     with pytest.raises(ValueError, match=r"give at least 96$"):
         begun(one, 5, np.zeros(D))
 
@@ -116,7 +116,7 @@ def test_without_a_number_of_steps():
 
 def test_a_config_says_how_long_the_run_is():
     config = RunConfig(strategy=DPSGDConfig(communication=BudgetConfig(bytes=1000)))
-    assert config.build_strategy().total_steps == config.training.steps
+    assert config.build_strategy().context.total_steps == config.training.steps
 
 
 def test_a_single_worker_pays_nothing():

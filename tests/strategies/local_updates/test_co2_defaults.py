@@ -108,7 +108,7 @@ def test_a_little_noise_changes_nothing_and_a_bucket_gets_longer_rounds():
 def over_a_slow_link(world):
     with logged() as lines:
         loop = Loop(world, "co2", in_ddp=False)
-        strategy = loop.exchange.strategy
+        strategy = loop.exchange.attached.strategy
         average = strategy.average
         strategy.average = lambda *arguments: (time.sleep(0.3), average(*arguments))[1]
         for step in range(12):
