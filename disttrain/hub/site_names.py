@@ -10,13 +10,15 @@ import socket
 import unicodedata
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import cached_property
 from itertools import count
 from pathlib import Path
-from weakref import WeakSet
 
+from filelock import Timeout
 from pydantic import TypeAdapter, ValidationError
 
 from disttrain.core.errors import UserError
+from disttrain.core.locks import file_lock
 from disttrain.hub.protocol.messages import SiteName
 
 FOLDER = ".disttrain"
@@ -28,56 +30,38 @@ _SITE_NAME = TypeAdapter(SiteName)
 
 
 class NameLock:
-    """Holds a site's name against the other processes in this folder. Raises BlockingIOError if one of them holds it.
-
-    Attributes:
-        token: equal only for locks of the same file on the same host. If the folder cannot hold a lock, it is random.
-    """
+    """Holds a site's name against the other processes in this folder. Raises TimeoutError if one of them holds it."""
 
     def __init__(self, name: str, file: Path) -> None:
         self.name = name
-        self.token = secrets.token_hex(8)
-        self._descriptor: int | None = None
+        self._token_file = file.absolute().with_name(f".{file.name}.token")
+        self._lock = file_lock(file, timeout_seconds=0)
         try:
-            self._lock(file)
-        except (OSError, ImportError, UnicodeError) as error:
-            self.release()
-            if isinstance(error, BlockingIOError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            (file.parents[1] / ".gitignore").write_text("*\n")
+            self._lock.acquire()
+        except (OSError, UnicodeError) as error:
+            if isinstance(error, Timeout):
                 raise
 
-    def _lock(self, file: Path) -> None:
-        import fcntl  # Windows has none
-
-        file.parent.mkdir(parents=True, exist_ok=True)
-        (file.parents[1] / ".gitignore").write_text("*\n")
-        self._descriptor = descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        _held.add(self)
-        if not os.fstat(descriptor).st_size:
-            os.write(descriptor, self.token.encode())
-        identity = os.pread(descriptor, 64, 0), socket.gethostname(), os.fstat(descriptor).st_ino  # a copy is another file
-        self.token = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+    @cached_property
+    def token(self) -> str:
+        """Equal only for locks of the same file on the same host. If the folder cannot hold a lock, it is random."""
+        file = self._token_file
+        with suppress(OSError):
+            if self._lock.is_locked:
+                if not file.exists():
+                    file.write_text(secrets.token_hex(8))
+                identity = file.read_bytes(), socket.gethostname(), file.stat().st_ino  # a copy is another file
+                return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+        return secrets.token_hex(8)
 
     def release(self) -> None:
-        descriptor, self._descriptor = self._descriptor, None
-        if descriptor is not None:
-            os.close(descriptor)
+        self._lock.release()
 
     def of_workers(self, number: int) -> list[str]:
         """Returns the site names of ``number`` workers that share this lock."""
         return [self.name, *(f"{self.name}.{place}" for place in range(2, number + 1))]
-
-
-_held: WeakSet[NameLock] = WeakSet()
-
-
-def _release_all() -> None:
-    for claim in list(_held):
-        claim.release()
-
-
-if hasattr(os, "fork"):  # a DataLoader's processes would keep the name of a site that is dead
-    os.register_at_fork(after_in_child=_release_all)
 
 
 def normal_name(name: str) -> str:
@@ -120,18 +104,18 @@ def claims(given: str | None, known: Collection[str] = ()) -> Iterator[NameLock]
         given = spelled_as_in(known, given)
         try:
             yield NameLock(given, Path(FOLDER, "given", given))
-        except BlockingIOError:
+        except TimeoutError:
             raise UserError(f"another process in this folder is site {given}: end it, or give this one another name") from None
         return
     folder = Path(FOLDER, "sites")
     earlier = [name for name in known if name and os.path.isfile(folder / name)]
     for name in earlier:
-        with suppress(BlockingIOError):
+        with suppress(TimeoutError):
             yield NameLock(name, folder / name)
     usual = f"{_plain(Path.cwd().name) or 'root'}@{_plain(socket.gethostname().partition('.')[0])}"
     for number in count(1):
         if (name := usual if number == 1 else f"{usual}-{number}") not in earlier:
-            with suppress(BlockingIOError):
+            with suppress(TimeoutError):
                 yield NameLock(name, folder / name)
 
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from disttrain.core.errors import AlreadyReported, UserError
+from disttrain.core.locks import file_lock
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.connection import Cancelled
 from disttrain.hub.protocol.run_state import RunState
@@ -72,15 +73,10 @@ def _clear(objects: Path) -> None:
 
 def _is_free(lock: Path, seconds: float = 1.0) -> bool:
     """Waits until no hub holds ``lock``; returns False on a timeout. A dying process may lose its pipe before its lock."""
-    import fcntl  # Windows has none
-
-    deadline = time.monotonic() + seconds
-    with suppress(OSError), lock.open() as file:
-        while time.monotonic() < deadline:
-            with suppress(BlockingIOError):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with suppress(OSError):
+        if lock.exists():
+            with file_lock(lock, seconds):
                 return True
-            time.sleep(0.05)
     return False
 
 

@@ -18,6 +18,7 @@ from pydantic import Field, PositiveFloat, PositiveInt
 from disttrain.core.component import Config
 from disttrain.core.disk import sync_folder, write_atomically
 from disttrain.core.errors import UserError
+from disttrain.core.locks import file_lock
 from disttrain.core.versions import PRIVACY_BUDGET
 
 Mechanism = tuple[float, float]
@@ -38,7 +39,7 @@ class _Content(Config):
 class Budget:
     """Allows steps up to ``(epsilon, delta)``.
 
-    Processes with the same file share the budget. An ``flock`` on ``FILE.lock`` guards each read and update of the file.
+    Processes with the same file share the budget. A lock on ``FILE.lock`` guards each read and update of the file.
     """
 
     def __init__(self, file: Path, epsilon: float, delta: float) -> None:
@@ -80,11 +81,9 @@ class Budget:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        import fcntl  # Windows has none
-
         try:
-            with open(f"{self.file}.lock", "a") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            self.file.parent.stat()  # the lock would create a folder that is missing, and so begin a new budget
+            with file_lock(Path(f"{self.file}.lock")):
                 yield
         except OSError as error:
             fix = "Name a file that this site can write, on a disk that lasts"

@@ -57,7 +57,7 @@ def locked(folder: RunFolder) -> Iterator[None]:
     """Holds a file lock on the run folder, so that no second process uses it."""
     try:
         claim = NameLock("", folder.checkpoints / "lock")
-    except BlockingIOError:
+    except TimeoutError:
         raise UserError(f"another process has the run in {folder.path}: end it first, or name another run.directory") from None
     try:
         yield

@@ -5,13 +5,12 @@ restored from a backup, neither forgets a site nor lets a revoked one in again. 
 """
 
 import json
-import os
-from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 from disttrain.core.disk import sync_folder, write_atomically
 from disttrain.core.errors import UserError
+from disttrain.core.locks import file_lock
 from disttrain.core.log import logger
 from disttrain.core.versions import OWNERS_COPY, NewerRelease
 from disttrain.hub.site_names import FOLDER
@@ -46,14 +45,9 @@ class OwnersCopy:
 
     def keep(self, members: MemberList, least: int) -> None:
         """Merges a list into the copy, under a file lock against other threads and processes. If writing fails, it warns once."""
-        import fcntl  # Windows has none
-
         try:
-            with ExitStack() as stack:
-                self.path.parent.mkdir(parents=True, exist_ok=True)
-                descriptor = os.open(self.path.parent, os.O_RDONLY)
-                stack.callback(os.close, descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)  # `invite` and the owner's running process both write
+            with file_lock(self.path.parents[1] / "members.lock"):  # `invite` and the owner's running process both write
+                self.path.parent.mkdir(exist_ok=True)
                 before = self.read()
                 if (now := KeptMembers(members if before is None else joined(members, before.members), least)) != before:
                     (self.path.parents[1] / ".gitignore").write_text("*\n")

@@ -21,6 +21,7 @@ from typing import Self
 import psutil
 
 from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.locks import file_lock
 from disttrain.core.log import logger, write_line
 from disttrain.core.open_files import allow_open_files
 from disttrain.hub.server.disk import Disk
@@ -182,17 +183,13 @@ def _reverse_proxy(url: str) -> HubPlace:
 
 def _claim(folder: Path, stack: ExitStack) -> None:
     """Creates the folder, and locks it against other hubs until ``stack`` closes."""
-    import fcntl  # Windows has none
-
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (folder / "hub.lock").exists() and {"runs", "incoming"} & set(os.listdir(folder)):  # the folders that `Disk` uses
         raise UserError(f"{folder} holds other files than a hub's: give the hub a folder of its own")
-    lock = stack.enter_context((folder / "hub.lock").open("w"))
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+        stack.enter_context(file_lock(folder / "hub.lock", timeout_seconds=0))
+    except TimeoutError:
         raise UserError(f"another hub is using {folder}: stop it, or give this one another folder") from None
-    stack.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # a forked child would keep it
 
 
 def _listen(host: str, port: int | None, last_port: Path) -> socket.socket:

@@ -10,8 +10,8 @@ import hashlib
 import json
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any, TypeAlias
 
@@ -19,11 +19,12 @@ import numpy as np
 
 from disttrain.core import user_cache
 from disttrain.core.disk import sha256_of_file
+from disttrain.core.locks import file_lock
 from disttrain.core.log import logger
 from disttrain.core.versions import Format
 from disttrain.tasks.data.answers import FILES, EncodedExamples, ExampleSummary
 
-EXAMPLES = Format("examples", 3)
+EXAMPLES = Format("examples", 4)
 """The format's stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
 version whenever the same rows get other tokens or notes: commits between two releases have the same release number."""
 SUMMARY = "summary.json"
@@ -42,7 +43,7 @@ def cached(metadata: Mapping[str, Any], write: Write) -> EncodedExamples:
     if found := _open_entry(entry):
         return found
     try:
-        with _locked(entry):
+        with file_lock(entry.with_suffix(".lock")):
             return _open_entry(entry) or _make_entry(entry, write)
     except OSError as error:
         fix = "so every start encodes them: set XDG_CACHE_HOME to a folder with room"
@@ -52,17 +53,6 @@ def cached(metadata: Mapping[str, Any], write: Write) -> EncodedExamples:
             return _make_entry(Path(folder, name), write)
     except OSError as error:
         raise ValueError(f"encoded examples cannot be written to a temporary folder either: {error.strerror}") from error
-
-
-@contextmanager
-def _locked(entry: Path) -> Iterator[None]:
-    """Holds the lock of an entry. The kernel frees it if this process is killed."""
-    import fcntl  # Windows has none, and must be able to import this module
-
-    entry.parent.mkdir(parents=True, exist_ok=True)
-    with entry.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
 
 
 def _open_entry(entry: Path) -> EncodedExamples | None:

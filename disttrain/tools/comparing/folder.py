@@ -1,7 +1,5 @@
 """Chooses and locks the folder of a comparison. One that was cut short is taken again, so that the same command continues it."""
 
-import fcntl
-import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -9,6 +7,7 @@ from itertools import count, takewhile
 from pathlib import Path
 
 from disttrain.core.errors import UserError
+from disttrain.core.locks import file_lock
 from disttrain.recording.run_folder import new_output, read_object, refuse_used
 from disttrain.tools.comparing.output import SUMMARY
 
@@ -48,10 +47,8 @@ def _unfinished(name: str) -> list[Path]:
 
 def _lock(folder: Path, locks: ExitStack) -> bool:
     """Locks a folder until ``locks`` is closed. Returns False if another process has its lock."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    locks.callback(os.close, descriptor)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        locks.enter_context(file_lock(folder / ".lock", timeout_seconds=0))
     except OSError as error:
-        return not isinstance(error, BlockingIOError)  # some network file systems have no locks
+        return not isinstance(error, TimeoutError)  # some network file systems have no locks
     return True

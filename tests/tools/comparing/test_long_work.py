@@ -1,6 +1,5 @@
 """A comparison keeps to its budget, continues where it was stopped, and outlives the processes that train for it."""
 
-import fcntl
 import json
 import os
 import re
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from filelock import FileLock
 
 from disttrain.tools.comparing import jobs, runner
 from disttrain.tools.comparing.jobs import TrainingJob
@@ -79,11 +79,9 @@ def test_trainings_from_other_initial_weights_are_not_reused(compared, pool):
 
 def test_a_folder_that_another_comparison_uses_is_left_alone(compared):
     (FOLDER / "outcomes").mkdir(parents=True)
-    descriptor = os.open(FOLDER, os.O_RDONLY)
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
-    assert "another comparison is using" in compared("--output", str(FOLDER)).messages
-    assert compared("--row", "ddp", "--keep-rate").figures["page"].startswith(f"{FOLDER}-2")
-    os.close(descriptor)
+    with FileLock(FOLDER / ".lock"):
+        assert "another comparison is using" in compared("--output", str(FOLDER)).messages
+        assert compared("--row", "ddp", "--keep-rate").figures["page"].startswith(f"{FOLDER}-2")
 
 
 @pytest.fixture
