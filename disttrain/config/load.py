@@ -6,10 +6,10 @@ name in place of a component, as in ``strategy=econtrol``, stands for that compo
 The *stamp* is the comment with release and format at the top of a config that a run has stored.
 """
 
+import json
 import math
 import os
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -57,7 +57,7 @@ def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
     settings = Settings(origins={(): file})
     try:
         content = Path(path).read_bytes()
-        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+        text = content.decode(json.detect_encoding(content))  # UTF-8, UTF-16 or UTF-32, for any text
     except OSError as error:
         settings.add_problem((), f"cannot be read: {(error.strerror or str(error)).lower()}")
         return settings

@@ -1,37 +1,32 @@
 """Reads and writes YAML with plain values only: null, booleans, numbers, text, lists, and mappings with text as keys.
 
-The reader follows YAML 1.2's core schema: ``3e-4`` and ``1e6`` are numbers; ``on``, ``yes`` and ``12:30`` are text. Tags are
+ruamel parses YAML 1.2: ``3e-4`` and ``1e6`` are numbers; ``on``, ``yes``, ``12:30`` and dates are text. Tags are
 refused, and a key given twice is an error. Each value's line is kept, and mistakes are collected, so that they can be reported
 together. The writer's output reads back as the same values.
 """
 
 import json
-import math
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from ruamel.yaml import YAML
+from ruamel.yaml.constructor import SafeConstructor
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
-from ruamel.yaml.scanner import Scanner
 
 from disttrain.core.settings.paths import ConfigProblem, KeyPath, Origin
 
 MAX_DEPTH, MAX_VALUES = 30, 10_000
 
-CONSTANTS = {"": None, "~": None, "null": None, "Null": None, "NULL": None} | {
-    text: text[0] in "tT" for text in ("true", "True", "TRUE", "false", "False", "FALSE")
-}
-INTEGER = re.compile(r"[-+]?[0-9]{1,300}|0o[0-7]{1,300}|0x[0-9a-fA-F]{1,300}")
-FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
-BLANKS = re.compile(r"[ \t]+")
 LARGEST_EXACT = 2**53  # beyond it, a float's last digits need not be those that were written
-KNOWN_TAG = re.compile("tag:yaml.org,2002:(str|int|float|bool|null|seq|map|timestamp|merge|value)")
+TEXT_TAG = re.compile("tag:yaml.org,2002:(str|timestamp|merge|value)")
+KNOWN_TAG = re.compile(f"{TEXT_TAG.pattern}|tag:yaml.org,2002:(int|float|bool|null|seq|map)")
 
-# Text that matches is written without quotes, unless it is a constant or a number, or was a boolean in YAML 1.1.
-PLAIN = re.compile(r"(?!(y|yes|n|no|on|off)$)([a-z/][a-z0-9_./+-]*|[0-9.]+[a-z]{1,3})", re.IGNORECASE | re.ASCII)
+# Text that matches is written without quotes. It leaves out constants and numbers, and the booleans of YAML 1.1.
+PLAIN = re.compile(r"(?!(y|yes|n|no|on|off|true|false|null|0x[a-f]+)$)([a-z/][a-z0-9_./+-]*|[0-9.]+[a-z]{1,3})", re.I | re.ASCII)
 
 
 @dataclass
@@ -39,6 +34,7 @@ class ParsedYaml:
     """The result of parsing a YAML text: its plain ``value``, the origin of each part, and the mistakes that were found."""
 
     origin_of_line: Callable[[int], Origin]
+    constructor: SafeConstructor
     value: Any = None
     origins: dict[KeyPath, Origin] = field(default_factory=dict)
     """The origin of each value inside ``value``."""
@@ -59,7 +55,29 @@ class ParsedYaml:
         if isinstance(node, SequenceNode):
             return [self.take(each, (*path, index), self._origin(each)) for index, each in enumerate(node.value)]
         assert isinstance(node, ScalarNode)
-        return _scalar(node)
+        return self._scalar(node)
+
+    def _scalar(self, node: ScalarNode) -> Any:
+        """The value of a scalar. ``1e6`` is a whole number: this is how people write large ones.
+
+        ``1_000`` stays text until a setting asks for a number, and so does what a float cannot hold.
+        """
+        if TEXT_TAG.fullmatch(str(node.tag)) or "_" in node.value:
+            # JSON is YAML, and escapes a character beyond U+FFFF as a pair of surrogates, which are joined.
+            return node.value.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+        value = self.constructor.construct_object(node)
+        if isinstance(value, float) and "e" in node.value.lower() and value.is_integer() and abs(value) <= LARGEST_EXACT:
+            return int(value)
+        return node.value if isinstance(value, int | float) and not abs(value) <= sys.float_info.max else value
+
+    def _key(self, node: Node) -> tuple[str, str | None]:
+        """Returns the text of a key, and an error message if the key is not usable."""
+        if not isinstance(node, ScalarNode):
+            return "?", "a key must be text"
+        if node.value == "<<" and node.style is None:
+            return node.value, "merging is not supported; write the keys themselves"
+        key = None if node.ctag.handle or not KNOWN_TAG.fullmatch(str(node.tag)) else self._scalar(node)
+        return (key, None) if isinstance(key, str) else (node.value, "a key must be text; put it in quotes")
 
     def _origin(self, node: Node) -> Origin:
         return self.origin_of_line(node.start_mark.line + 1)
@@ -68,7 +86,7 @@ class ParsedYaml:
         """Converts a mapping. Entries with an unusable or repeated key are left out, and recorded as problems."""
         values: dict[str, Any] = {}
         for key_node, value_node in node.value:
-            key, mistake = _key(key_node)
+            key, mistake = self._key(key_node)
             inner, origin = (*path, key), self._origin(key_node)
             if key in values:
                 mistake = f"given twice, first at {self.origins[inner]}"
@@ -79,26 +97,11 @@ class ParsedYaml:
         return values
 
 
-class _TabTolerantScanner(Scanner):
-    """Skips tabs wherever they do not indent, as YAML allows and ruamel's scanner does not."""
-
-    def scan_to_next_token(self) -> None:
-        super().scan_to_next_token()
-        reader = self.reader
-        while blanks := BLANKS.match(reader.buffer, reader.pointer):
-            begins_line = not reader.buffer[reader.pointer - reader.column : reader.pointer].strip()
-            if begins_line and reader.buffer[blanks.end()] not in "#\r\n\0":
-                return
-            reader.forward(len(blanks[0]))
-            super().scan_to_next_token()
-
-
 def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin]) -> ParsedYaml:
     """Reads a text whose value stands at ``path`` of a config; a value that cannot be read is None, with a problem."""
-    reading, line = ParsedYaml(origin_of_line), 1
+    yaml = YAML(typ="safe", pure=True)
+    reading, line = ParsedYaml(origin_of_line, yaml.constructor), 1
     try:
-        yaml = YAML(typ="safe", pure=True)
-        yaml.Scanner = _TabTolerantScanner
         node: Node | None = yaml.compose(text)
         if node is not None:
             reading.value = reading.take(node, path, origin_of_line(1))
@@ -110,27 +113,11 @@ def read_yaml(text: str, path: KeyPath, origin_of_line: Callable[[int], Origin])
         line = mark.line + 1 if mark else 1
         message = f"not valid YAML: {', '.join(filter(None, [error.context, error.problem]))}"
         if r"'\t'" in message:
-            message += "; indent with spaces, not tabs"
+            message += "; use spaces, not tabs: `expand FILE` replaces them"
     except (YAMLError, ArithmeticError, ValueError, AssertionError) as error:  # such as what chr() thinks of "\U99999999"
         message = f"not valid YAML: {next(iter(str(error).splitlines()), type(error).__name__)}"
     reading.problems.append(ConfigProblem(origin_of_line(line), path, message))
     return reading
-
-
-def resolve_plain(text: str) -> Any:
-    """Interprets unquoted text: null, a boolean, a number, or the text itself.
-
-    ``1e6`` is a whole number: this is how people write large ones. A number too large for a float stays text.
-    """
-    if text in CONSTANTS:
-        return CONSTANTS[text]
-    if INTEGER.fullmatch(text):
-        return int(text, 0 if text[:2] in ("0o", "0x") else 10)
-    if not FLOAT.fullmatch(text) or not math.isfinite(float(text)):
-        return text
-    number = float(text)
-    is_whole = "e" in text.lower() and number.is_integer() and abs(number) <= LARGEST_EXACT
-    return int(number) if is_whole else number
 
 
 def write_yaml(tree: Mapping[str, Any], comment: Callable[[KeyPath], str] | None = None) -> str:
@@ -155,23 +142,7 @@ def _rows(tree: Mapping[str, Any], path: KeyPath) -> Iterator[tuple[str, KeyPath
 
 def _flow(value: Any) -> str:
     """A value within one line: JSON, which is YAML too, or text that needs no quotes. What cannot be printed is escaped."""
-    if isinstance(value, str) and PLAIN.fullmatch(value) and resolve_plain(value) == value:
+    if isinstance(value, str) and PLAIN.fullmatch(value):
         return value
     text = json.dumps(value, ensure_ascii=False)
     return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
-
-
-def _key(node: Node) -> tuple[str, str | None]:
-    """Returns the text of a key, and an error message if the key is not usable."""
-    if not isinstance(node, ScalarNode):
-        return "?", "a key must be text"
-    if node.value == "<<" and node.style is None:
-        return node.value, "merging is not supported; write the keys themselves"
-    key = _scalar(node)
-    return (key, None) if isinstance(key, str) else (node.value, "a key must be text; put it in quotes")
-
-
-def _scalar(node: ScalarNode) -> Any:
-    """The value of a scalar. JSON is YAML, and escapes a character beyond U+FFFF as a pair of surrogates, which are joined."""
-    text = node.value.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
-    return resolve_plain(text) if node.style is None else text

@@ -15,12 +15,15 @@ def load(tmp_path):
     return load
 
 
-@pytest.mark.parametrize(
-    ("typed", "steps"),
-    [("1_000", 1000), ("2 000", 2000), ("1,000,000", 10**6), ("20\t# short", 20), ("\t20", 20), ("20\t", 20), ("20\n\t", 20)],
-)
+@pytest.mark.parametrize(("typed", "steps"), [("1_000", 1000), ('"2000"', 2000), ("1e3", 1000)])
 def test_steps(load, typed, steps):
     assert load(f"training:\n  steps: {typed}\n  seed: 3\n").training.steps == steps
+
+
+@pytest.mark.parametrize("typed", ["20\t# short", "\t20", "20\t", "20\n\t"])
+def test_a_tab_is_refused_with_its_cure(load, typed):
+    with pytest.raises(ConfigError, match=r"run.yaml:[23]: .* use spaces, not tabs: `expand FILE`"):
+        load(f"training:\n  steps: {typed}\n  seed: 3\n")
 
 
 def test_a_value_is_read_by_what_its_setting_wants(load):
@@ -31,7 +34,7 @@ def test_a_value_is_read_by_what_its_setting_wants(load):
 
 
 def test_a_tab_inside_quotes_stays(load):
-    assert load('checkpoint:\t{best: "a\t# b"}\t# c').checkpoint.best == "a\t# b"
+    assert load('checkpoint: {best: "a\t# b"}').checkpoint.best == "a\t# b"
 
 
 def test_the_home_folder(load, monkeypatch):
@@ -40,8 +43,9 @@ def test_the_home_folder(load, monkeypatch):
     assert (config.run.directory, config.training.initial_weights) == ("/home/me/runs/a", "/home/me/first")
 
 
-def test_utf_16_as_powershell_writes_it(load):
-    assert load("# für\r\ntraining:\r\n  steps: 20\r\n", encoding="utf-16").training.steps == 20
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_encodings_of_windows(load, encoding):
+    assert load("# für\r\ntraining:\r\n  steps: 20\r\n", encoding=encoding).training.steps == 20
 
 
 @pytest.mark.parametrize("typed", ["10 Mbit/s", "10Mbps", "10Mbit", "10 Mb/s", "1.25 MB/s", "10_000 kbit/s"])
@@ -61,6 +65,10 @@ def test_timeouts(load, typed):
     [
         ("training.steps=1,000", "may mean 1000 or 1.000"),
         ("training.steps=1.000", "may mean 1 or 1000"),
+        ("training.steps='1.000'", "may mean 1 or 1000"),
+        ("training.steps=2 000", "without spaces or commas"),
+        ("training.steps=1,000,000", "without spaces or commas"),
+        ("optimizer.lr=nan", "must be a number"),
         ("training.steps=10k", "may mean 10000 or 10240"),
         ("optimizer.lr=0,001", "write 0.001"),
         ("strategy.link=10mbps", "write 10mbit for bits, or 80mbit for bytes"),

@@ -6,14 +6,29 @@ import pytest
 from hypothesis import given, strategies as st
 
 from disttrain.core.settings.paths import Origin, leaves
-from disttrain.recording.yaml import MAX_DEPTH, MAX_VALUES, read_yaml, resolve_plain, write_yaml
+from disttrain.recording.yaml import MAX_DEPTH, MAX_VALUES, read_yaml, write_yaml
 
 keys = st.text(st.characters(codec="utf-8"), max_size=30)
 numbers = st.integers(-(2**70), 2**70) | st.floats(allow_nan=False, allow_infinity=False)
 scalars = st.none() | st.booleans() | numbers | keys
 values = st.recursive(scalars, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(keys, inner, max_size=3))
 
-LOOKS_LIKE_SOMETHING_ELSE = ["on", "no", "Y", "null", "1e5", "0x1F", "300s", ".inf", "2024-01-01", "12:30"]
+LOOKS_LIKE_SOMETHING_ELSE = [
+    "on",
+    "no",
+    "Y",
+    "null",
+    "1e5",
+    "0x1F",
+    "0xff",
+    "0b1",
+    "True",
+    "1_0",
+    "300s",
+    ".inf",
+    "2024-01-01",
+    "12:30",
+]
 LOOKS_LIKE_SOMETHING_ELSE += ["", " ", "a b", "a: b", "- a", "a #b", "#", "'", "<<", "?", "&a", "*a", "!a", "[a", "a,b"]
 
 
@@ -34,25 +49,26 @@ def mistakes(text):
     ],
 )  # fmt: skip
 def test_numbers(text, value):
-    assert resolve_plain(text) == value
-    assert type(resolve_plain(text)) is type(value)
+    assert read(text).value == value
+    assert type(read(text).value) is type(value)
 
 
 @pytest.mark.parametrize(
     "text", ["on", "off", "yes", "No", "y", "12:30", "1:2:3", "2024-01-01", "1_000", "=", ".inf", ".nan", "1e999",
-             "9" * 400, "-", "e5", "0b11", "nan", "infinity", "1e"]
+             "9" * 400, "e5", "nan", "infinity", "1e"]
 )  # fmt: skip
 def test_text_that_other_readers_turn_into_something_else(text):
-    assert resolve_plain(text) == text
+    assert read(text).value == text
 
 
-def test_yaml_1_1_cannot_be_asked_for():
-    assert read("%YAML 1.1\n---\n{a: on, b: 12:30, c: 010}").value == {"a": "on", "b": "12:30", "c": 10}
+def test_yaml_1_1_holds_only_in_a_file_that_asks_for_it():
+    assert read("{a: on, b: 12:30, c: 010}").value == {"a": "on", "b": "12:30", "c": 10}
+    assert read("%YAML 1.1\n---\n{a: on, b: 12:30, c: 010}").value == {"a": True, "b": 750, "c": 8}
 
 
 @pytest.mark.parametrize(("text", "value"), [("true", True), ("FALSE", False), ("~", None), ("Null", None), ("", None)])
 def test_constants(text, value):
-    assert resolve_plain(text) is value
+    assert read(text).value is value
 
 
 def test_quotes_make_text():
@@ -106,7 +122,7 @@ def test_tags_are_refused_and_never_executed(text):
     [
         ("a: b: c", "1: not valid YAML: mapping values are not allowed here"),
         ("a:\n\tb: 1", "2: not valid YAML: while scanning for the next token, found character '\\t' that cannot start "
-                       "any token; indent with spaces, not tabs"),
+                       "any token; use spaces, not tabs: `expand FILE` replaces them"),
         ("a: [1,\nb", "2: not valid YAML: while parsing a flow sequence, expected ',' or ']', but got '<stream end>'"),
         ("a: *b", "1: not valid YAML: found undefined alias 'b'"),
         ("a: 1\n---\na: 2", "2: not valid YAML: expected a single document in the stream, but found another document"),

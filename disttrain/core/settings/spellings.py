@@ -4,13 +4,13 @@ A value is reinterpreted only after its setting has refused it. So ``1_000`` and
 """
 
 import re
+from contextlib import suppress
 from typing import Any
+
+from pydantic import FiniteFloat, TypeAdapter, ValidationError
 
 NUMBERS = ("int_type", "float_type")
 """The types of pydantic's errors for a value that should be a number."""
-SWITCHES = {"yes": True, "on": True, "no": False, "off": False}
-GROUPED = re.compile(r"[-+]?[0-9]{1,3}([_ \u00a0\u202f'][0-9]{3}){1,9}(\.[0-9]+)?|[-+]?[1-9][0-9]{0,2}(,[0-9]{3}){2,9}")
-"""Matches digits in groups of three, such as ``1_000`` or ``1,000,000``. A single comma might be a decimal point."""
 ONE_COMMA = re.compile(r"([-+]?[0-9]+),([0-9]+)")
 THOUSANDS = re.compile(r"([0-9]{1,9}) ?k", re.IGNORECASE)
 
@@ -19,13 +19,12 @@ def meant(kind: str, value: Any) -> Any:
     """Returns what ``value`` was meant to be, after pydantic has refused it with the error type ``kind``; else ``value``."""
     if not isinstance(value, str):
         return value
-    if kind in NUMBERS and GROUPED.fullmatch(value):
-        digits = re.sub("[^-0-9.]", "", value)
-        return float(digits) if "." in digits else int(digits)
     if kind in NUMBERS and value == "None":
         return None
-    if kind == "bool_type":
-        return SWITCHES.get(value.lower(), value)
+    if kind in (*NUMBERS, "bool_type"):
+        wanted = bool if kind == "bool_type" else int if value.lstrip("+-").replace("_", "").isdigit() else FiniteFloat
+        with suppress(ValidationError):
+            return TypeAdapter(wanted).validate_python(value)
     if kind in ("list_type", "tuple_type") and "," not in value:
         return [value]
     return value
@@ -44,4 +43,4 @@ def advice(kind: str, value: Any) -> str:
         return f"; write {whole}.{rest}, with a point"
     if match := THOUSANDS.fullmatch(value):
         return f"; {value} may mean {1000 * int(match[1])} or {1024 * int(match[1])}: write one of these"
-    return ""
+    return "; write it without spaces or commas, as 1000000 or 1_000_000" if re.match(r"[0-9]+\W[0-9]{3}", value) else ""
