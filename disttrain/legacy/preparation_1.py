@@ -22,4 +22,4 @@ def _was_misread(path: Path, field: str) -> bool:
     if path.is_dir() or path.suffix.lower() in (".jsonl", ".ndjson", ".parquet"):
         return False
     with opened(path) as content:
-        return content.stream is not content.file or bool(field and kind_of(path))
+        return content.stream is not content.file or not content.is_utf8 or bool(field and kind_of(path))

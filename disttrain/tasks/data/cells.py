@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from disttrain.tasks.data.notes import RowNotes
-from disttrain.tasks.data.rows import FileRow, column_named
+from disttrain.tasks.data.rows import FileRow, outer_column
 
 
 def is_blank(value: Any) -> bool:
@@ -36,7 +36,7 @@ class Cells:
 
     def get(self, column: str) -> Any:
         """Returns the value in a column, or None."""
-        self._read.add(column_named(column, self.row.values))
+        self._read.add(outer_column(column, self.row.values))
         return self.row.get(column)
 
     def text(self, column: str, needed: str = "a text") -> str:

@@ -1,13 +1,14 @@
 """Reads the text of a file in pieces: a text file is one document, and a file of rows has a document in each row."""
 
 import codecs
+import io
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.notes import Notes
-from disttrain.tasks.data.opening import Content, opened
+from disttrain.tasks.data.opening import opened
 from disttrain.tasks.data.rows import kind_of, read_rows
 
 PIECE_BYTES = 2**17
@@ -56,9 +57,12 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
     """Cuts a text after line breaks, so that no word is cut."""
     with opened(path) as content:
         stream = content.stream
+        if not content.is_utf8:
+            recoded = io.TextIOWrapper(stream, content.encoding)  # with LF line ends
+            stream = io.BufferedReader(io.BytesIO(recoded.read().encode()))
         carried = b""  # the beginning of a character that did not fit into the last piece
         place = max(place, content.start)  # after a byte order mark
-        _skip(content, place - content.start)
+        _skip(stream, place)
         while text := carried + stream.read(max(0, PIECE_BYTES - len(carried))):
             if not text.endswith(b"\n"):
                 text += stream.readline(LONGEST_BYTES - len(text))
@@ -71,11 +75,11 @@ def _text(path: Path, place: int, notes: Notes) -> Iterator[TextPiece]:
             yield TextPiece(text[:whole], place, ends, place if stream is content.file else content.file.tell())
 
 
-def _skip(content: Content, size: int) -> None:
-    if content.stream is content.file:
-        content.file.seek(size, 1)
+def _skip(stream: io.BufferedReader, size: int) -> None:
+    if stream.seekable():
+        stream.seek(size)
         return
-    while size and (skipped := content.stream.read(min(size, LONGEST_BYTES))):
+    while size and (skipped := stream.read(min(size, LONGEST_BYTES))):
         size -= len(skipped)
 
 

@@ -1,7 +1,7 @@
 """Reads the rows of a file one by one: JSON lines, other JSON, CSV, TSV, Parquet, Arrow, or a data set that ``datasets`` saved.
 
-Memory does not grow with the file, except that a Parquet file inside a compressed one, such as .gz, is unpacked into memory. An
-unreadable row raises a ValueError with the file, the line and the cause. `datasets` is used only for its own formats. For the
+The file's name tells its format. Memory does not grow with the file, except that a .json file with a single value is read whole.
+An unreadable row raises a ValueError with the file, the line and the cause. `datasets` is used only for its own formats. For the
 others it takes two to five times as long and twice the memory, and it names no line.
 """
 
@@ -9,14 +9,12 @@ import csv
 import io
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Literal, NamedTuple, TypeAlias
 
-from disttrain.tasks.data.json_shapes import columns_of, is_row_with_id, is_unlinked_turn, may_be_a_turn
-from disttrain.tasks.data.opening import Content, opened, suffix_of
+from disttrain.tasks.data.opening import Content, for_shell, opened, suffix_of
 from disttrain.tasks.huggingface_files import import_extra
 
 Kind: TypeAlias = Literal["json", "csv", "parquet", "arrow"]
@@ -26,19 +24,20 @@ KINDS: Mapping[str, Kind] = {
     ".parquet": "parquet",
     ".arrow": "arrow",
 }
-Layout: TypeAlias = Literal["lines", "values", "items", "members"]
-"""What the rows of a JSON file are: its lines, the values that follow each other, the items of arrays, or an object's members."""
-Entry = TypeVar("Entry")
-MOST_COLUMNS = 100
-"""An object with more members, all of which look like rows, is no row itself."""
 LONGEST_ROW = 2**26
-"""Characters in a row; a longer one is refused."""
-CHUNK = 2**16
+"""Characters in a line; a longer one is refused."""
+LARGEST_JSON = 2**30
+"""Bytes in a .json file that is read whole; a larger one is refused."""
 ROWS = 256
 """Rows of Parquet or Arrow that are read at a time."""
 DELIMITERS = ",\t;|"
 UNDECODED = re.compile("[\udc80-\udcff]")
-NOT_BLANK = re.compile(r"[^ \t\r\n]")
+ROLE_KEYS = {"role", "from"}
+CONTENT_KEYS = {"content", "value", "parts", "tool_calls", "function_call"}
+LINK_KEYS = {"parent_id", "parent_message_id", "parent", "replies"}
+COLUMNS_OF_OBJECTS = {"prompt", "completion", "chosen", "rejected", "messages", "tools", "chat_template_kwargs"}
+"""An object with only these keys is one row, although its values may look like rows."""
+MISSING = object()
 
 
 class FileRow(NamedTuple):
@@ -56,19 +55,21 @@ class FileRow(NamedTuple):
     """True if the format gives each object the keys of all others in its column, with null values, as Parquet does."""
 
     def has(self, name: str) -> bool:
-        return column_named(name, self.values) is not None
+        return _value_at(name, self.values) is not MISSING
 
     def get(self, name: str) -> Any:
-        """Returns the value in a column, or None."""
-        column = column_named(name, self.values)
-        return None if column is None else self.values[column]
+        """Returns the value in a column, or None. A dotted name, such as ``translation.en``, reaches into an object."""
+        value = _value_at(name, self.values)
+        return None if value is MISSING else value
 
     @property
     def contents(self) -> str:
         """A clause that lists the columns, for the message that one is missing."""
-        names = ", ".join(name[:40] for name in islice(self.values, 12))
+        names = ", ".join(name[:40] for name in islice(_names_in(self.values), 12))
         if not self.typed:
             return f"it has {names}, by the first line of the file, which must be the header"
+        if len(self.values) > 1 and all(isinstance(each, dict | list) for each in self.values.values()):
+            return f"it has {names}; if these are rows under their ids, the file's name must end in .json"
         return f"it has {names}" if names else "it is not an object with named values"
 
 
@@ -78,6 +79,29 @@ def column_named(name: str, columns: Iterable[str]) -> str | None:
         return name
     wanted = name.casefold()
     return next((column for column in columns if column.strip().casefold() == wanted), None)
+
+
+def outer_column(name: str, columns: Iterable[str]) -> str | None:
+    """Returns the column of that name, or else the one into which a dotted name reaches."""
+    column = column_named(name, columns)
+    return outer_column(name.rpartition(".")[0], columns) if column is None and "." in name else column
+
+
+def _value_at(name: str, values: dict[str, Any]) -> Any:
+    if name in values:
+        return values[name]
+    column = outer_column(name, values)
+    if column is None:
+        return MISSING
+    value, inner_names = values[column], name.split(".")[column.count(".") + 1 :]
+    if not inner_names or value is None:
+        return value
+    return _value_at(".".join(inner_names), value) if isinstance(value, dict) else MISSING
+
+
+def _names_in(values: dict[str, Any]) -> Iterator[str]:
+    for name, value in values.items():
+        yield from (f"{name}.{key}" for key in value) if value and isinstance(value, dict) else [name]
 
 
 def is_saved(path: Path) -> bool:
@@ -95,57 +119,40 @@ def size_of(path: Path) -> int:
 
 
 def kind_of(path: Path) -> Kind | None:
-    """Returns the format of a file of rows, by its name or its first bytes; None for any other file."""
-    if path.is_dir():
-        return "arrow"
-    with opened(path) as content:
-        # The byte 0x15 begins Parquet's first page header. It tells Parquet from a text that begins with PAR1.
-        return "parquet" if content.stream.read(5) == b"PAR1\x15" else KINDS.get(suffix_of(path.name))
+    """Returns the format of a file of rows; None for any other file."""
+    return "arrow" if path.is_dir() else KINDS.get(suffix_of(path.name))
 
 
 def read_rows(path: Path, start: int = 0, only: str | None = None) -> Iterator[FileRow]:
-    """Yields the rows from ``start`` on, which is 0 or some row's ``next``. Columns other than ``only`` may be left out.
-
-    A file whose name does not tell its format is JSON if it begins like JSON, else a table.
-    """
+    """Yields the rows from ``start`` on, which is 0 or some row's ``next``. Columns other than ``only`` may be left out."""
     kind = kind_of(path)
-    if kind in ("parquet", "arrow"):
-        return islice(_columnar_rows(path, kind, only), start, None)
-    with opened(path) as content:
-        head = content.stream.read(CHUNK).lstrip()
-    if kind == "csv" or (kind is None and not head.startswith((b"{", b"["))):
-        return islice(_table_rows(path), start, None)
-    layout = _json_layout(path, head, may_hold_conversations=only is None)
-    if layout == "lines":
+    if kind is None:
+        raise ValueError(f"the name of {path} does not tell its format: name a file of rows {', '.join(KINDS)}, as by "
+                         f"`mv {for_shell(path)} NEW.jsonl`. Unpack an archive, and save a spreadsheet as CSV")  # fmt: skip
+    if kind != "json":
+        return islice(_table_rows(path) if kind == "csv" else _columnar_rows(path, kind, only), start, None)
+    if suffix_of(path.name) != ".json" or _has_a_value_in_each_line(path):
         return _json_lines(path, start)
-    return islice(_json_values(path, layout), start, None)
+    return islice(_json_rows(path), start, None)
 
 
-def _json_layout(path: Path, head: bytes, may_hold_conversations: bool) -> Layout:
-    """Finds out how a JSON file holds its rows, from its first value. A fault there is left for the reader, which names it."""
-    with opened(path) as content, suppress(ValueError):
-        scanner = _JsonScanner(_text(content, None), path)
-        if head.startswith(b"{") and scanner.holds_rows_with_ids():
-            return "members"
-        if head.startswith(b"[") and may_hold_conversations and scanner.holds_conversations():
-            return "lines" if head.splitlines()[0].rstrip().endswith(b"]") else "values"
-    return "items" if re.match(rb"\[|\{[ \t]*[\r\n]", head) else "lines"
-
-
-def _text(content: Content, newline: str | None) -> io.TextIOWrapper:
-    """The file as text. Bytes that are not UTF-8 stay in it as :data:`UNDECODED`, so that their line can be named."""
-    return io.TextIOWrapper(content.stream, "utf-8", "surrogateescape", newline)
+def _has_a_value_in_each_line(path: Path) -> bool:
+    """Whether a .json file is JSON lines, as `datasets` saves it. Within one value, no bracket opens after another's end."""
+    with opened(path) as content, io.TextIOWrapper(content.stream, content.encoding, "replace") as text:
+        lines = filter(None, (line.strip().lstrip("\ufeff") for line in iter(lambda: text.readline(LONGEST_ROW), "")))
+        return next(lines, "").endswith(("}", "]")) and next(lines, "").startswith(("{", "["))
 
 
 def _refuse_undecoded(text: str, path: Path, first_line: int) -> None:
     if not text.isascii() and (found := UNDECODED.search(text)):
         line = first_line + text.count("\n", 0, found.start())
         byte = ord(found[0]) - 0xDC00
-        raise ValueError(f"{path}, line {line} is not UTF-8 text (it has the byte {byte:#x}, as in Latin-1): save it as UTF-8")
+        raise ValueError(f"{path}, line {line} is not UTF-8 text (it has the byte {byte:#x}): save it as UTF-8, as by "
+                         f"`iconv -f WINDOWS-1252 -t UTF-8 {for_shell(path)} > NEW_FILE`")  # fmt: skip
 
 
 def _lines(content: Content, path: Path, newline: str | None) -> Iterator[str]:
-    text = _text(content, newline)
+    text = io.TextIOWrapper(content.stream, content.encoding, "surrogateescape", newline)  # so that a bad byte's line is known
     for number, line in enumerate(iter(lambda: text.readline(LONGEST_ROW), ""), 1):
         if len(line) == LONGEST_ROW:
             raise ValueError(f"{path}, line {number} has more than {LONGEST_ROW:,} characters: divide it into several rows")
@@ -156,8 +163,8 @@ def _lines(content: Content, path: Path, newline: str | None) -> Iterator[str]:
 
 def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
     with opened(path) as content:
-        end = content.start  # after a BOM
-        for number, line in enumerate(_lines(content, path, newline=""), 1):
+        end = content.start
+        for number, line in enumerate(_lines(content, path, newline="" if content.is_utf8 else None), 1):
             end += len(line.encode())
             written = line.lstrip("\ufeff").rstrip()  # files that were joined have a BOM each
             if end <= start or not written:
@@ -165,137 +172,81 @@ def _json_lines(path: Path, start: int) -> Iterator[FileRow]:
             try:
                 value = json.loads(written)
             except (ValueError, RecursionError) as error:
-                fault = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
-                raise ValueError(f"{path}, line {number} is not JSON: {fault}{_likely_cause(written)}") from None
-            yield FileRow(f"{path}, line {number}", columns_of(value), end, content.file.tell())
+                raise _not_json(path, number, error) from None
+            if isinstance(value, list) and not _is_conversation(value):
+                raise ValueError(f"{path}, line {number} is an array, and each line must be one row: convert arrays of rows by "
+                                 f"`jq -c '.[]' {for_shell(path)} > NEW.jsonl`")  # fmt: skip
+            yield FileRow(f"{path}, line {number}", _columns_of(value), end, content.file.tell())
 
 
-def _likely_cause(line: str) -> str:
-    """Returns a clause that says why a line is not JSON, if it has one of the usual faults."""
-    causes = {
-        r"\s*```": "remove Markdown's fences",
-        r"\s*(#|//|/\*)": "JSON has no comments",
-        r"\s*\{\s*'": "JSON needs double quotes, as json.dumps() writes them",
-        r".*,\s*[\]}]?$": "remove the last comma",
-        r"\s*[^\s{\[]": "each line must be an object; if this is a table, name the file .csv",
-        r".*[^}]$": "a row must be whole, and on one line",
-    }
-    return next((f" ({cause})" for pattern, cause in causes.items() if re.match(pattern, line)), "")
+def _json_rows(path: Path) -> Iterator[FileRow]:
+    rows, size = _rows_in(_whole_text(path), path), size_of(path)
+    for number, value in enumerate(rows, 1):
+        yield FileRow(f"{path}, row {number}", _columns_of(value), number, size * number // len(rows))
 
 
-def _json_values(path: Path, layout: Layout) -> Iterator[FileRow]:
-    """Yields rows that may have several lines each, or share one."""
+def _whole_text(path: Path) -> str:
     with opened(path) as content:
-        for number, (line, value) in enumerate(_JsonScanner(_text(content, None), path).values(layout), 1):
-            yield FileRow(f"{path}, line {line} (row {number})", columns_of(value), number, content.file.tell())
+        if size_of(path) > LARGEST_JSON or len(written := content.stream.read(LARGEST_JSON + 1)) > LARGEST_JSON:
+            command = f"jq -cn --stream 'fromstream(1|truncate_stream(inputs))' {for_shell(path)} > NEW.jsonl"
+            raise ValueError(f"{path} has more than {LARGEST_JSON:,} bytes, too many to read whole: convert it by `{command}`")
+        text = written.decode(content.encoding, "surrogateescape")
+    _refuse_undecoded(text, path, 1)
+    return text
 
 
-class _JsonScanner:
-    """Parses a long JSON text one value at a time, which the module ``json`` cannot do by itself."""
+def _rows_in(text: str, path: Path) -> list[Any]:
+    """Returns the items of an array, the values of an object whose keys are the rows' ids, or else the only row."""
+    members: list[Any] = []
 
-    def __init__(self, text: io.TextIOWrapper, path: Path) -> None:
-        self._text = text
-        self._path = path
-        self._buffer = ""
-        self._position = 0
-        self._line = 1
-        self._decoder = json.JSONDecoder()
+    def as_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members[:] = [value for _, value in pairs]  # the outermost object comes last; a dict would lose rows of equal ids
+        return dict(pairs)
 
-    def values(self, layout: Layout) -> Iterator[tuple[int, Any]]:
-        """Yields each row with the line on which it begins."""
-        while mark := self._next_character():
-            if mark == "[" and layout == "items":
-                yield from self._entries("]", self._value)
-            elif mark == "{" and layout == "members":
-                yield from ((line, value) for line, _, value in self._entries("}", self._member))
-            else:
-                yield self._value()
+    try:
+        whole = json.loads(text, object_pairs_hook=as_object if re.match(r"\s*\{", text) else None) if text.strip() else []
+    except (ValueError, RecursionError) as error:
+        raise _not_json(path, 1, error) from None
+    if not isinstance(whole, dict):
+        return whole if isinstance(whole, list) else [whole]
+    are_rows = any(members) and all(each is None or isinstance(each, dict) or _is_conversation(each) for each in members)
+    return members if are_rows and not whole.keys() <= COLUMNS_OF_OBJECTS else [whole]
 
-    def holds_rows_with_ids(self) -> bool:
-        """Whether the text is one object, whose keys are the ids of its rows. It must begin with an object."""
-        self._next_character()
-        count = 0
-        for count, (_, key, value) in enumerate(self._entries("}", self._member), 1):
-            if count > MOST_COLUMNS:
-                return True
-            if not is_row_with_id(key, value) and (value or count == 1):  # an empty row is dropped or refused by itself
-                return False
-        return count > 0 and not self._next_character()
 
-    def holds_conversations(self) -> bool:
-        """Whether the text begins with a list of turns, and goes on. A single array holds rows, even if they are messages."""
-        while self._next_character() == "[":
-            are_whole = set[bool]()
-            for _, item in self._entries("]", self._value):
-                if not may_be_a_turn(item):
-                    return False
-                are_whole.add(is_unlinked_turn(item))
-            if are_whole:
-                return any(are_whole) and bool(self._next_character())
-        return False
+def _not_json(path: Path, first_line: int, error: Exception) -> ValueError:
+    """Returns the error for a text that ``json`` has refused, with the cure if it has one of the usual faults."""
+    if not isinstance(error, json.JSONDecodeError):
+        return ValueError(f"{path}, line {first_line} is not JSON: {error}")
+    cures = {  # for the character before the fault, a line break, and the text from there on
+        r".?\n```": "remove Markdown's fences",
+        r".?\n(#|//|/\*)": "JSON has no comments",
+        r".?\n'": "JSON needs double quotes, as json.dumps() writes them",
+        r",\n[\]}]|.\n,\s*([\]}]|$)": "remove the last comma",
+        r"[\]}]\n[{\[]|[{\[]\n$": "name a file with one array or object of rows .json; convert rows that have several lines, "
+        f"or share one, by `jq -c . {for_shell(path)} > NEW.jsonl`",
+        r"\n": "if this is a table, name the file .csv",
+        r'.\n("[^"]*)?$': "it may be cut short: a row must be whole, and in JSON lines on one line",
+    }
+    around = f"{error.doc[: error.pos].rstrip()[-1:]}\n{error.doc[error.pos : error.pos + 100]}"
+    cure = next((f" ({cure})" for pattern, cure in cures.items() if re.match(pattern, around)), "")
+    return ValueError(f"{path}, line {first_line + error.lineno - 1} is not JSON: {error.msg}: column {error.colno}{cure}")
 
-    def _entries(self, end: str, read: Callable[[], Entry]) -> Iterator[Entry]:
-        """Yields the entries of the array or object that begins here, until its ``end``."""
-        self._advance(self._position + 1)
-        while self._next_character() != end:
-            yield read()
-            mark = self._next_character()
-            if mark not in (",", end):
-                cut_short = f"the file ends inside its {'array' if end == ']' else 'object'}, so it may be cut short"
-                raise self._not_json(f"Expecting ',' or '{end}'" if mark else cut_short)
-            self._advance(self._position + (mark == ","))
-        self._advance(self._position + 1)
 
-    def _member(self) -> tuple[int, str, Any]:
-        line, key = self._value()
-        if not isinstance(key, str) or self._next_character() != ":":
-            raise self._not_json("Expecting a name in double quotes, and ':'")
-        self._advance(self._position + 1)
-        self._next_character()
-        return line, key, self._value()[1]
+def _is_unlinked_turn(value: Any) -> bool:
+    """Whether a value is a turn that only its place in a list joins to the others. A message of a tree has links for that."""
+    keys = {key.strip().lower() for key in value} if isinstance(value, dict) else set()
+    return bool(keys & ROLE_KEYS and keys & CONTENT_KEYS) and not keys & LINK_KEYS
 
-    def _not_json(self, fault: str) -> ValueError:
-        return ValueError(f"{self._path}, line {self._line} is not JSON: {fault}")
 
-    def _next_character(self) -> str:
-        """Skips white space; returns the character after it, or nothing at the end of the file."""
-        while not (found := NOT_BLANK.search(self._buffer, self._position)):
-            self._advance(len(self._buffer))
-            if not self._read_more():
-                return ""
-        self._advance(found.start())
-        return found[0]
+def _is_conversation(value: Any) -> bool:
+    return isinstance(value, list) and (not value or any(map(_is_unlinked_turn, value)))
 
-    def _value(self) -> tuple[int, Any]:
-        line = self._line
-        while True:
-            try:
-                value, end = self._decoder.raw_decode(self._buffer, self._position)
-            except json.JSONDecodeError as error:
-                at = line + self._buffer.count("\n", self._position, error.pos)
-                if len(self._buffer) - self._position >= LONGEST_ROW or not self._read_more():
-                    raise ValueError(f"{self._path}, line {at} is not JSON: {error.msg}{self._limit_hint(error)}") from None
-            except (ValueError, RecursionError) as error:
-                raise ValueError(f"{self._path}, line {line} is not JSON: {error}") from None
-            else:
-                self._advance(end)
-                return line, value
 
-    def _limit_hint(self, error: json.JSONDecodeError) -> str:
-        at_the_end = error.msg.startswith("Unterminated") or error.pos > len(self._buffer) - 10
-        return f"; a row may have {LONGEST_ROW:,} characters" if at_the_end and len(self._buffer) >= LONGEST_ROW else ""
-
-    def _advance(self, position: int) -> None:
-        self._line += self._buffer.count("\n", self._position, position)
-        self._position = position
-
-    def _read_more(self) -> bool:
-        rest = self._buffer[self._position :]
-        more = self._text.read(max(CHUNK, len(rest)))  # doubling keeps the time linear for a long row
-        _refuse_undecoded(more, self._path, self._line + rest.count("\n"))
-        self._buffer = rest + more
-        self._position = 0
-        return bool(more)
+def _columns_of(value: Any) -> dict[str, Any]:
+    """Returns the columns of a row. A list of turns is the column ``messages``, and any other value but an object has none."""
+    if isinstance(value, dict):
+        return value
+    return {"messages": value} if _is_conversation(value) else {}
 
 
 class TableLine(NamedTuple):
@@ -357,30 +308,30 @@ def _table_rows(path: Path) -> Iterator[FileRow]:
 
 def _columnar_rows(path: Path, kind: Kind, only: str | None) -> Iterator[FileRow]:
     library = import_extra("pyarrow.parquet" if kind == "parquet" else "datasets", f"reading {path}")
-    size = size_of(path)
     try:
+        size = size_of(path)
         num_rows, batches = (_parquet_batches if kind == "parquet" else _arrow_batches)(library, path, only)
         for number, values in enumerate(chain.from_iterable(batches), 1):
             yield FileRow(f"{path}, row {number}", values, number, size * number // num_rows, pads_objects=True)
     except MemoryError:
         raise
     except Exception as error:  # the libraries' errors have no common base class
-        raise ValueError(f"{path} is damaged: {error}") from None
+        fix = "Copy it again, unpack a compressed one by `gunzip` or the like, or in a clone run `git lfs pull`"
+        raise ValueError(f"{path} is damaged: {str(error).rstrip('.')}. {fix}") from None
 
 
 Batches: TypeAlias = tuple[int, Iterator[list[dict[str, Any]]]]
 
 
 def _parquet_batches(parquet: Any, path: Path, only: str | None) -> Batches:
-    with opened(path) as content:  # Parquet is read from its end, so a compressed file must be unpacked first
-        file = parquet.ParquetFile(path if content.stream is content.file else io.BytesIO(content.stream.read()))
-    column = only and column_named(only, file.schema_arrow.names)
+    file = parquet.ParquetFile(path)
+    column = only and outer_column(only, file.schema_arrow.names)
     batches = file.iter_batches(ROWS, columns=[column] if column else None)
     return file.metadata.num_rows, (batch.to_pylist() for batch in batches)
 
 
 def _arrow_batches(datasets: Any, path: Path, only: str | None) -> Batches:
     table = datasets.load_from_disk(str(path), keep_in_memory=False) if path.is_dir() else datasets.Dataset.from_file(str(path))
-    column = only and column_named(only, table.column_names)
+    column = only and outer_column(only, table.column_names)
     batches = (table.select_columns(column) if column else table).with_format(None).iter(ROWS)
     return len(table), ([dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=True)] for batch in batches)

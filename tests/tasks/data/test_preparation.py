@@ -76,7 +76,7 @@ def test_a_tokenizer_gives_the_same_tokens_as_for_whole_texts(corpus):
 
 
 NO_FORMAT = st.binary(max_size=200).map(lambda content: b"a" + content.replace(b"\0", b"0"))
-"""Bytes that do not begin like a compressed file, or like UTF-16."""
+"""Bytes that look neither like a binary file nor like UTF-16."""
 
 
 @given(st.text("ab\nž🦊").map(str.encode) | NO_FORMAT, st.integers(1, 40), st.integers(0, 40))
@@ -244,7 +244,7 @@ def test_lines_of_json_are_documents(folder):
     [
         ("{", r"x.jsonl, line 2 is not JSON"),
         ('{"txt": 1}', r"x.jsonl, line 2 has no column 'text' \(--field\); it has txt"),
-        ("[1]", r"x.jsonl, line 2 has no column .* not an object"),
+        ("[1]", r"x.jsonl, line 2 is an array, and each line must be one row"),
         ('{"text": 3}', r"x.jsonl, line 2: 'text' is a int"),
     ],
 )

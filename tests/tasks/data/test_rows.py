@@ -10,11 +10,11 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings, strategies as st
 
 from disttrain.tasks.data import rows
+from disttrain.tasks.data.examples import read_examples
 from disttrain.tasks.data.finding import ROW_SUFFIXES, documents_at
-from disttrain.tasks.data.notes import Notes
+from disttrain.tasks.data.notes import Notes, RowNotes
 from disttrain.tasks.data.rows import read_rows
 from disttrain.tasks.data.text import TextConfig
 
@@ -42,12 +42,9 @@ LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
 FORMATS = {
     "lines.jsonl": LINES,
     "lines.JSON": LINES.replace("}\n", "}\n\n"),
-    "lines.unknown": LINES,
     "array.json": json.dumps(ROWS, indent=1),
-    "array.jsonl": json.dumps(ROWS),
-    "objects.json": "\n".join(json.dumps(row, indent=2) for row in ROWS),
+    "short.json": json.dumps(ROWS),
     "ids.json": json.dumps({row["id"]: row for row in ROWS}, indent=4),
-    "ids.jsonl": json.dumps(dict(enumerate(ROWS))),
     "commas.csv": table(","),
     "semicolons.csv": table(";", quoting=csv.QUOTE_ALL),
     "excel.csv": "sep=|\n" + table("|") + "|\n",
@@ -75,11 +72,14 @@ def zstd(content):
 @pytest.mark.parametrize(
     ("suffix", "pack"), {".gz": gzip.compress, ".BZ2": bz2.compress, ".xz": lzma.compress, ".zst": zstd}.items()
 )
-def test_compression_does_not_matter_whatever_the_name_says(suffix, pack):
+def test_compression_does_not_matter_if_the_name_tells_it(suffix, pack):
     for name, text in FORMATS.items():
-        assert read(name + suffix, pack(text.encode())) == read(name, pack(text.encode("utf-16"))) == ROWS
-    with pytest.raises(ValueError, match=r"cut\.jsonl is damaged, or cut short"):
-        read("cut.jsonl", pack(LINES.encode() * 50)[:-9])
+        assert read(name + suffix, pack(text.encode())) == read(name + suffix, pack(text.encode("utf-16"))) == ROWS
+    for content in (pack(LINES.encode() * 50)[:-9], LINES.encode()):
+        with pytest.raises(ValueError, match=r"is damaged, cut short, or not compressed as its name says .* `file a\.jsonl"):
+            read(f"a.jsonl{suffix}", content)
+    with pytest.raises(ValueError, match=r"a\.jsonl is not text; `file a\.jsonl` tells what it is. Add \.gz"):
+        read("a.jsonl", pack(LINES.encode()))
 
 
 def test_parquet_and_saved_data_sets_give_the_same_rows():
@@ -87,7 +87,9 @@ def test_parquet_and_saved_data_sets_give_the_same_rows():
     data.to_parquet("rows.parquet")
     data.save_to_disk("saved")
     content = Path("rows.parquet").read_bytes()
-    assert read("rows.parquet", content) == read("rows.parquet.gz", gzip.compress(content)) == read("unnamed", content) == ROWS
+    assert read("rows.parquet", content) == read("rows.parquet.gzip", content) == ROWS  # pandas names inner compression so
+    with pytest.raises(ValueError, match="unpack a compressed one by `gunzip`"):
+        read("rows.parquet.gz", gzip.compress(content))
     assert [row.values for row in read_rows(Path("saved"))] == ROWS
 
 
@@ -99,29 +101,6 @@ def test_reading_goes_on_after_any_row(name):
         assert list(read_rows(Path(name), row.next)) == whole[number:]
 
 
-VALUES = st.recursive(st.none() | st.booleans() | st.integers() | st.text(max_size=8), lambda inner: st.lists(inner, max_size=3))
-
-
-@settings(max_examples=25, derandomize=True)
-@given(
-    st.lists(st.dictionaries(st.text(max_size=3), VALUES, max_size=3), max_size=5), st.integers(1, 30), st.sampled_from([None, 1])
-)
-def test_an_array_is_read_as_by_json_wherever_its_chunks_end(tmp_path_factory, objects, chunk, indent):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rows, "CHUNK", chunk)
-        assert read(tmp_path_factory.mktemp("array") / "rows.json", json.dumps(objects, indent=indent)) == objects
-
-
-@pytest.mark.parametrize("chunk", [1, 7, 1000])
-def test_an_object_of_rows_may_be_longer_than_any_row(monkeypatch, chunk):
-    monkeypatch.setattr(rows, "LONGEST_ROW", 200)
-    monkeypatch.setattr(rows, "CHUNK", chunk)
-    many = {f"id{number}": {"text": "x" * (number % 9)} for number in range(150)}
-    assert read("a.json", json.dumps(many)) == list(many.values())
-    with pytest.raises(ValueError, match="line 1 is not JSON: the file ends inside its object"):
-        read("a.json", json.dumps(many)[:-1])
-
-
 ASKED, ANSWERED = {"role": "user", "content": "High water?"}, {"from": "gpt", "value": "At noon."}
 CONVERSATIONS = [[], [ASKED, ANSWERED], [ASKED, ANSWERED, ASKED, ANSWERED]]
 
@@ -130,34 +109,66 @@ CONVERSATIONS = [[], [ASKED, ANSWERED], [ASKED, ANSWERED, ASKED, ANSWERED]]
     "text",
     [
         "\n".join(map(json.dumps, CONVERSATIONS)),
-        "\n".join(json.dumps(each, indent=2) if each else "[\n]" for each in CONVERSATIONS),
         "\n".join(map(json.dumps, [*CONVERSATIONS[:2], {"messages": CONVERSATIONS[2]}])),
         "\n".join(map(json.dumps, [{"messages": []}, *CONVERSATIONS[1:]])),
         json.dumps(CONVERSATIONS),
         json.dumps(dict(enumerate(CONVERSATIONS))),
+        json.dumps(dict(zip(["apple", "pear", "prompt"], CONVERSATIONS, strict=True))),
     ],
-    ids=["lines", "indented", "before an object", "after an object", "in an array", "by ids"],
+    ids=["lines", "before an object", "after an object", "in an array", "by ids", "by words"],
 )
 def test_a_bare_list_of_turns_is_a_conversation(text):
-    assert read("a.jsonl", text) == [{"messages": each} for each in CONVERSATIONS]
+    assert read("a.json", text) == [{"messages": each} for each in CONVERSATIONS]
 
 
 @pytest.mark.parametrize(
-    ("values", "are_arrays"),
+    "row",
     [
-        ([{"prompt": ASKED, "completion": ANSWERED}], False),
-        ([{"chosen": CONVERSATIONS[1], "rejected": CONVERSATIONS[2]}], False),
-        ([{"about": {"year": 2011}, "text": "a"}], False),
-        ([{"about": {"year": 2011}}] * 2, False),
-        ([{"prompt": {"0": "a", "1": "b"}, "completion": {"0": "c", "1": "d"}}], False),
-        ([[ASKED, ANSWERED]], True),
-        ([[ASKED | {"id": 1}, ANSWERED | {"parent_id": 1}]] * 2, True),
-        ([ROWS, ROWS], True),
+        {"prompt": ASKED, "completion": ANSWERED},
+        {"chosen": CONVERSATIONS[1], "rejected": CONVERSATIONS[2]},
+        {"messages": CONVERSATIONS[1]},
+        {"messages": CONVERSATIONS[1], "tools": []},
+        {"messages": CONVERSATIONS[1], "chat_template_kwargs": {"enable_thinking": False}},
+        {"about": {"year": 2011}, "text": "a"},
+        {"about": {"year": 2011}, "text": ""},
+        {"prompt": {"0": "a", "1": "b"}, "completion": {"0": "c", "1": "d"}},
     ],
 )
-def test_rows_that_only_resemble_those_layouts_stay_as_they_are(values, are_arrays):
-    expected = [row for array in values for row in array] if are_arrays else values
-    assert read("a.json", "\n".join(map(json.dumps, values))) == expected
+def test_a_single_row_is_not_taken_for_rows_under_ids(row):
+    assert read("a.json", json.dumps(row, indent=1)) == [row]
+
+
+def test_rows_under_equal_ids_are_all_read():
+    assert read("a.json", '{"a": {"text": "one"}, "a": {"text": "two"}}') == [{"text": "one"}, {"text": "two"}]
+
+
+def test_rows_under_ids_in_json_lines_are_told_to_be_renamed():
+    Path("a.jsonl").write_text(json.dumps(dict(enumerate(ROWS))))
+    with pytest.raises(ValueError, match=r"it has 0\.id, 0\.text, .* rows under their ids, the file's name must end in \.json"):
+        text_corpus("a.jsonl")
+
+
+def test_a_dotted_name_reaches_into_an_object():
+    values = [{"a": {"b": {"c": 1}}}, {"A": {"b.c": 2}}, {"a": {"b": {"c": 0}}, "a.b.c": 3}, {"a": None}, {"a": {"b": "c"}}]
+    Path("a.jsonl").write_text("\n".join(map(json.dumps, values)))
+    found = [(row.has("a.b.c"), row.get("a.b.c")) for row in read_rows(Path("a.jsonl"))]
+    assert found == [(True, 1), (True, 2), (True, 3), (True, None), (False, None)]
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
+def test_translations_are_examples_and_text(name):
+    values = [{"id": 7, "translation": {"en": "Low tide at noon today", "de": "Ebbe"}}]
+    if name == "a.jsonl":
+        Path(name).write_text(json.dumps(values[0]))
+    else:
+        pytest.importorskip("pyarrow.parquet").write_table(pytest.importorskip("pyarrow").Table.from_pylist(values), name)
+    notes = RowNotes()
+    (example,) = read_examples(documents_at([name], [])[0], ["translation.en"], ("translation.de",), notes)
+    assert (example.prompt, example.answers) == (b"Low tide at noon today", (b"Ebbe",))
+    assert str(notes) == "; columns that are not read: id"
+    assert written(text_corpus(name, field="translation.en")) == "Low tide at noon today\0"
+    with pytest.raises(ValueError, match=r"no column 'translation\.fr' .* translation\.en, translation\.de"):
+        text_corpus(name, field="translation.fr")
 
 
 def test_a_column_is_found_in_any_letter_case_and_the_exact_one_first():
@@ -175,17 +186,22 @@ def tar():
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("a.jsonl", '{"a": 1}\n\n{"a": "thr', r"a.jsonl, line 3 is not JSON: Unterminated string .* \(a row must be whole"),
+        ("a.jsonl", '{"a": 1}\n\n{"a": "thr', r"a.jsonl, line 3 is not JSON: Unterminated string .* a row must be whole"),
+        ("a.json", '[{"a": 1},\n{"a": 2},\n]', "line [23] is not JSON: .*remove the last comma"),
+        ("a.json", '{\n"a": 1\n}\n{\n"a": 2\n}', r"line 4 is not JSON: .*`jq -c \. a\.json > NEW\.jsonl`"),
+        ("a.jsonl", '[\n{"a": 1}\n]', r"line 1 is not JSON: .*name a file with one array or object of rows \.json"),
+        ("a.jsonl", '[{"a": 1}]', r"line 1 is an array, .*`jq -c '\.\[\]' a\.jsonl > NEW\.jsonl`"),
+        ("a.txt", '{"a": 1}', r"the name of a\.txt does not tell its format: .*`mv a\.txt NEW\.jsonl`"),
         ("a.jsonl", '```json\n{"a": 1}', "line 1 is not JSON: .*remove Markdown's fences"),
         ("a.jsonl", "{'a': 1}", "line 1 is not JSON: .*double quotes, as json.dumps"),
         ("a.jsonl", '{"a": 1},\n{"a": 2}', "line 1 is not JSON: .*remove the last comma"),
         ("a.json", "id,text\n1,2", "name the file .csv"),
         ("a.jsonl", '{"a": ' + "[" * 100_000, "line 1 is not JSON: maximum recursion"),
         ("a.json", "[" * 100_000, "line 1 is not JSON: maximum recursion"),
-        ("a.json", '[\n{"a": 1},\n{"a": 2}\n', "line 4 is not JSON: the file ends inside its array"),
+        ("a.json", '[\n{"a": 1},\n{"a": 2}\n', "line 4 is not JSON: .*it may be cut short"),
         ("a.json", '[\n{"a": 1},\n{"a":\n tru}]', "line 4 is not JSON: Expecting value"),
         ("a.json", '[\n{"a": 1}\n{"a": 2}]', "line 3 is not JSON: Expecting ','"),
-        ("a.jsonl", b'{"a": 1}\n{"a": "caf\xe9"}', "line 2 is not UTF-8 text .*0xe9.*save it as UTF-8"),
+        ("a.jsonl", b'{"a": 1}\n{"a": "caf\xe9"}', "line 2 is not UTF-8 text .*0xe9.*`iconv -f WINDOWS-1252 -t UTF-8 a.jsonl"),
         ("a.json", b'[{"a": 1},\n{"a": "caf\xe9"}]', "line 2 is not UTF-8 text"),
         ("a.csv", b"a,b\n1,2\n3,caf\xe9", "line 3 is not UTF-8 text"),
         ("a.csv", 'a,b\n"two\nlines",1\nOui, très bien,2', r"line 4 has 3 values, and the header in line 1 names 2 \(a, b\)"),
@@ -193,8 +209,6 @@ def tar():
         ("a.csv", "a,a\n1,2", "line 1 must name each column once, and has 'a' twice"),
         ("a.tsv", 'a\tb\n"Hello" he said\t2', "line 2 is not CSV .*into quotes"),
         ("a.csv", 'a,b\n1,"open\n2,3', r"line 2 is not CSV \(unexpected end of data"),
-        ("a.xlsx", b"PK\x03\x04" + bytes(30), "a.xlsx is a zip archive, or a file of Excel"),
-        ("a.tar.gz", tar(), "a.tar.gz is a tar archive: unpack it"),
         ("a.jsonl", "version https://git-lfs.github.com/spec/v1\n", "a pointer of Git LFS"),
     ],
     ids=lambda value: value if isinstance(value, str) and value.startswith("a.") and len(value) < 10 else "",
@@ -204,13 +218,20 @@ def test_what_cannot_be_read_is_refused_with_its_place_and_cause(name, content, 
         read(name, content)
 
 
-@pytest.mark.parametrize(("name", "text"), [("a.jsonl", '{"a": "%s"}'), ("a.json", '[{"a": "%s"}]'), ("a.csv", "a\n%s")])
+@pytest.mark.parametrize(("name", "text"), [("a.jsonl", '{"a": "%s"}'), ("a.csv", "a\n%s")])
 def test_a_row_past_the_limit_is_refused(monkeypatch, name, text):
     monkeypatch.setattr(rows, "LONGEST_ROW", 100)
-    monkeypatch.setattr(rows, "CHUNK", 16)
     assert read(name, text % ("x" * 50)) == [{"a": "x" * 50}]
     with pytest.raises(ValueError, match="100 characters"):
         read(name, text % ("x" * 1000))
+
+
+@pytest.mark.parametrize(("name", "pack"), [("a.json", bytes), ("a.json.gz", gzip.compress)])
+def test_only_json_lines_may_be_larger_than_what_is_read_whole(monkeypatch, name, pack):
+    monkeypatch.setattr(rows, "LARGEST_JSON", 1000)
+    assert read(name, pack(LINES.encode() * 50)) == ROWS * 50
+    with pytest.raises(ValueError, match=r"more than 1,000 bytes, too many to read whole: convert it by `jq -cn --stream"):
+        read(name, pack(json.dumps(ROWS * 50).encode()))
 
 
 # As text to train on
@@ -235,12 +256,20 @@ def test_the_text_of_rows_is_their_column_and_not_their_source(name):
 
 def test_plain_text_is_unpacked_and_decoded_and_what_is_kept_is_said():
     text = "Café one is très bien.\nThe second line follows.\n"
-    for content in (text.encode("utf-8-sig"), text.replace("\n", "\r\n").encode("utf-16"), gzip.compress(text.encode())):
-        Path("a.txt").write_bytes(content)
-        corpus = text_corpus("a.txt")
+    wide = text.replace("\n", "\r\n").encode("utf-16")
+    for name, content in [("a.txt", text.encode("utf-8-sig")), ("a.txt", wide), ("a.txt.gz", gzip.compress(text.encode()))]:
+        Path(name).write_bytes(content)
+        corpus = text_corpus(name)
         assert (written(corpus), ";" in corpus.description) == (text + "\0", False)
     Path("a.txt").write_bytes(text.replace("\n", "\r\n").encode("latin-1"))
     assert "CRLF line ends, which are kept (a.txt); 1 file is not UTF-8" in text_corpus("a.txt").description
+
+
+@pytest.mark.parametrize(("name", "content"), [("a.txt", gzip.compress(b"some text")), ("a.tar.gz", tar())], ids=["gzip", "tar"])
+def test_other_files_do_not_pass_for_text(name, content):
+    Path(name).write_bytes(content)
+    with pytest.raises(ValueError, match=f"{name} is not text; .* unpack an archive"):
+        text_corpus(name)
 
 
 def make(*names):

@@ -208,10 +208,10 @@ def test_an_unreadable_file_is_refused(library, folder):
 
 
 def test_bytes_that_are_not_text_need_no_tokenizer(folder):
-    write("binary.txt", bytes(range(256)))
-    assert tokens(build(paths=["binary.txt"]).train)[:3] == [0, 1, 2]
+    write("binary.txt", bytes(range(1, 256)))
+    assert tokens(build(paths=["binary.txt"]).train)[:3] == [1, 2, 3]
     save_bpe(folder / "tok.json")
-    with pytest.raises(ValueError, match=r"cannot encode binary.txt: not UTF-8 at byte 128: .*set the tokenizer to bytes"):
+    with pytest.raises(ValueError, match=r"cannot encode binary.txt: not UTF-8 at byte 127: .*set the tokenizer to bytes"):
         build(paths=["binary.txt"], tokenizer="tok.json")
 
 
