@@ -41,7 +41,7 @@ def read_template(setting: str | None) -> str | None:
     try:
         return Path(setting).expanduser().read_text(encoding="utf-8-sig")
     except (OSError, ValueError) as error:
-        cause = getattr(error, "strerror", None) or "not UTF-8 text"
+        cause = getattr(error, "strerror", None) or "not UTF-8 text; save it as UTF-8"
         raise ValueError(f"chat_template must be {OWN}, {PLAIN} or a .jinja file; cannot read {setting[:100]}: {cause}") from None
 
 
