@@ -134,14 +134,17 @@ def _with_the_papers_fedamd(tree: Stored, fresh: Fresh) -> Stored:
     return tree | {"federated": tree["federated"] | {"algorithm": algorithm | papers}}
 
 
-def _ways_of_0_3(state: Stored, fresh: Fresh) -> Stored:
-    """auto numbered its ways without the one in four bits, and kept its error feedback in float32."""
-    driver = state.get("driver", {})
+def _driver_of_0_3(state: Stored, fresh: Fresh) -> Stored:
+    """An optimizer's kind was guessed from the names of its settings: see `strategy_states.py`.
+
+    auto numbered its ways without the one in four bits, and kept its error feedback in float32.
+    """
+    driver = state.get("driver", {}) | {"kind_by_keys": True}
     arrangement = driver.get("arrangement", {})
-    if "gradients" not in arrangement:
-        return state
-    way = (0, 1, 3, 4)[arrangement["gradients"]]
-    return state | {"driver": driver | {"arrangement": arrangement | {"way": way, "may_delay": 1, "full_errors": 1}}}
+    if "gradients" in arrangement:
+        way = (0, 1, 3, 4)[arrangement["gradients"]]
+        driver["arrangement"] = arrangement | {"way": way, "may_delay": 1, "full_errors": 1}
+    return state | {"driver": driver} if "strategy" in state else state
 
 
 def _marked(state: Stored, fresh: Fresh) -> Stored:
@@ -190,7 +193,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CHECKPOINT, 12): (13, _unchanged),  # without an arrangement, no host has sent once, and auto has not compressed gradients
     (CHECKPOINT, 13): (14, _unchanged),
     # Its groups also join no stacks, and its shard owners' pieces are cut when they are read.
-    (CHECKPOINT, 14): (15, _in_each_file(_ways_of_0_3)),
+    (CHECKPOINT, 14): (15, _in_each_file(_driver_of_0_3)),
     (CHECKPOINT, 15): (16, _unchanged),  # as in attach's state 8
     (CHECKPOINT, 16): (17, _in_each_file(_marked)),
     (CONFIG, 1): (2, _unchanged),  # its retired settings are translated when it is read, by retired_settings.py
@@ -212,7 +215,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 4): (5, _auto_without_refining),
     (ATTACH_STATE, 5): (6, _unchanged),  # without a lineage, nothing says that it is ahead of a run
     (ATTACH_STATE, 6): (7, _unchanged),  # it has no arrangement, like a checkpoint of format 12
-    (ATTACH_STATE, 7): (8, _ways_of_0_3),  # the processes of a sharded host convert theirs together, by relayed_states.py
+    (ATTACH_STATE, 7): (8, _driver_of_0_3),  # the processes of a sharded host convert theirs together, by relayed_states.py
     # Under any strategy, it has a copy of 16-bit weights beside float32 ones. Weights that stay in place do not read that.
     (ATTACH_STATE, 8): (9, _unchanged),
     (ATTACH_STATE, 9): (10, _marked),

@@ -1,6 +1,7 @@
 """Converts a strategy's saved states where that needs the running strategy, which has been rearranged and settled."""
 
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -9,8 +10,10 @@ from disttrain.compression.reducers import SERVER_ERROR
 from disttrain.driver.attachment import Attachment
 from disttrain.migrations.retired_strategies import for_the_successor
 from disttrain.migrations.whole_rounds import in_parts
+from disttrain.strategies.optimizer_kind import is_known
 from disttrain.strategies.roles import round_engine_of
 from disttrain.strategies.rounds import InRounds
+from disttrain.strategies.thin_link.strategy import ThinLink
 
 
 def in_todays_layout(attached: Attachment, saved: Mapping[str, Tensor], arrangement: Mapping[str, int]) -> dict[str, Tensor]:
@@ -28,3 +31,11 @@ def in_todays_layout(attached: Attachment, saved: Mapping[str, Tensor], arrangem
         errors = {name: state for name, state in strategy.local.items() if name.startswith(SERVER_ERROR)}
         states = {name: torch.zeros_like(state) for name, state in errors.items()} | states
     return for_the_successor(strategy, states)
+
+
+def after_restoring(attached: Attachment, driver: Mapping[str, Any]) -> None:
+    """Lets refining begin at the restored weights, if the run has guessed its optimizer's kind and so may not have refined."""
+    engine = round_engine_of(attached.strategy)
+    if driver.get("kind_by_keys") and isinstance(engine, ThinLink) and not is_known(attached.optimizer):
+        with attached.weights.live():
+            engine._refined.begin_sums()

@@ -1,7 +1,7 @@
 """Every mistake has its place, what was expected, what was given, and the nearest thing that exists; no jargon."""
 
 import json
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import pytest
 from pydantic import Field, ValidationError, field_validator, model_validator
@@ -26,7 +26,6 @@ registry = Registry(Moving, "optimizer")
 
 @registry.register
 class Fancy(Moving):
-    removed: ClassVar = {"decay": "set optimizer.options.decay"}
     name: Literal["fancy"] = "fancy"
     lr: float = Field(1e-3, gt=0, le=1)
     betas: tuple[float, float] = (0.9, 0.99)
@@ -118,7 +117,6 @@ def fancy(**settings):
         ({"learning_rate": 1}, '.learning_rate: unknown key; did you mean "lr"? '
                                "allowed: betas, cap, fused, groups, lr, name, options, text"),
         ({"fancy": {"lr": 1}}, ".fancy: unknown key; allowed: betas, cap, fused, groups, lr, name, options, text"),
-        ({"decay": 3}, ".decay: this setting no longer exists; set optimizer.options.decay"),
         ({"tail": 3}, ".tail: unknown key; did you mean loop.tail? "
                       "allowed: betas, cap, fused, groups, lr, name, options, text"),
         ({"name": "fanzy"}, '.name: unknown optimizer "fanzy"; did you mean "fancy"? registered: fancy, plain'),

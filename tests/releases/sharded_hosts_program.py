@@ -54,7 +54,7 @@ else:
     weights, state = torch.load(f"state_{rank}.pt", weights_only=True)
     torch._foreach_copy_(shards, weights)
     exchange.load_state_dict(state)
-    pieces = exchange.attached.pieces()
+    pieces = exchange.attached.weights.parameter_states()
 pieces = {name: piece.clone() for name, piece in pieces.items()}
 train(range(STOP, STEPS))
 exchange.finish()

@@ -15,7 +15,6 @@ from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.strategies.roles import round_engine_of
 from disttrain.tools.planning.choice import built_in_like
 from disttrain.worlds import StackedWorld
-from tests.driver.loops import logged
 from tests.strategies.loops import engine_of
 
 
@@ -116,8 +115,8 @@ def test_the_run_prints_the_kind_and_warns_if_it_is_only_assumed(config):
     assert (round_engine_of(given).outer.lr, given.warning) == (1, "")
 
 
-@pytest.mark.parametrize(("kind", "earlier"), [(optim.Muon, "adam"), (OtherNames, "sgd")])
-def test_a_run_of_an_earlier_release_keeps_its_kind_after_every_resume(kind, earlier):
+@pytest.mark.parametrize(("kind", "guessed", "found"), [(optim.Muon, "adam", "muon"), (optim.Rprop, "sgd", "adam")])
+def test_a_run_whose_kind_was_guessed_goes_on_with_the_right_one_and_refines_only_later_steps(kind, guessed, found):
     def attached(**settings):
         module = nn.Linear(8, 8, bias=False)
         config = ThinLinkConfig(period=4, fragments=2, refines_steps=True, **settings)
@@ -125,17 +124,13 @@ def test_a_run_of_an_earlier_release_keeps_its_kind_after_every_resume(kind, ear
         result.follow(kind(module.parameters()))
         return result
 
-    state = attached(optimizer_kind=earlier).state_dict() | {"format": 7}
-    for _ in range(2):
-        resumed = attached()
-        with logged() as said:
-            resumed.load_state_dict(state)
-        assert f"optimizer_kind {earlier}" in resumed.strategy.description
-        assert ("refined" in resumed.strategy.local) == (earlier == "adam")
-        assert said == [f"note: strategy.optimizer_kind stays {earlier}, as the run has begun with it; a new run uses muon"]
-        state = resumed.state_dict()
-    resumed.load_state_dict(attached().state_dict())
-    assert "optimizer_kind muon" in resumed.strategy.description
+    state = attached(optimizer_kind=guessed).state_dict() | {"format": 7}
+    resumed = attached()
+    resumed.load_state_dict(state)
+    assert f"optimizer_kind {found}" in resumed.strategy.description
+    assert torch.equal(resumed.strategy.x, state["parameters"])
+    refined = resumed.strategy.local.get("refined")
+    assert refined is None if found == "muon" else torch.equal(refined, state["parameters"])
 
 
 @pytest.mark.parametrize(("target", "like"), [("Muon", "muon"), ("ASGD", "sgd"), ("RAdam", "adamw")])
