@@ -160,6 +160,8 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     _keep_one_length(settings)
     _check_the_directory(settings)
     stored = _config_of_the_resumed_run(settings)
+    if stored is not None:
+        migration("resuming").take_the_frame(settings, stored)
     is_of_a_stored_run = bool(settings.stamp) or stored is not None
     config = validate(settings, migration("retired_settings").translate(settings) if is_of_a_stored_run else RunConfig)
     if stored is not None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 from safetensors import SafetensorError
 
@@ -24,27 +25,37 @@ from disttrain.training.checkpoint.store import SHARED, CheckpointError, Checkpo
 Tree = dict[str, Any]
 OF_ONE_START = (
     "run", "launch", "recording", "training.resume", "training.stop_after", "checkpoint.every", "checkpoint.keep",
-    "training.compile", "training.gradient_accumulation", "strategy.offload", "model.gradient_checkpointing",
+    "training.initial_weights", "training.compile", "training.gradient_accumulation", "strategy.offload",
+    "model.gradient_checkpointing", "model.lora.base_dtype",
 )  # fmt: skip
 """The settings that say how one start runs on its host, and not what is trained. They are never taken."""
 PINNED = ("model.revision", "model.base_revision")
 """Hosts agree on these after they have met, so that one without a checkpoint gets them too."""
-LENGTHS = (("training", "steps"), ("training", "epochs"))
+STEPS, EPOCHS, BATCH_SIZE = ("training", "steps"), ("training", "epochs"), ("training", "batch_size")
+BEST = ("checkpoint", "best")
 
 
 def newest_config(directory: Path) -> Settings | None:
     """Returns the config in a run's newest readable checkpoint, with notices. Unlike config.yaml, every host has that."""
     store = CheckpointStore(RunFolder(directory).checkpoints, 0, lambda: [0], token="")
     for step in store.steps():
-        with suppress(CheckpointError, UserError, KeyError):  # the resume reports it
+        with suppress(CheckpointError, UserError, KeyError, BadZipFile):  # the resume reports it
             manifest = Manifest.read(store.directory / step_folder(step))
-            shared = manifest.facts if isinstance(manifest, format_1.FirstManifest) else manifest.content(SHARED, lazily=True)
+            shared = manifest.facts if isinstance(manifest, format_1.FirstManifest) else _plain_values(manifest)
             stored = Settings(config_in_checkpoint(shared["config"], manifest.format, manifest.folder))
             translate(stored)
             _add_false_heads(stored.tree, manifest)
             stored.notices += _corrections(stored.tree["data"], manifest.format)
             return stored
     return None
+
+
+def _plain_values(manifest: Manifest) -> Tree:
+    """Reads the shared file lazily. Its hash would take minutes, so only the checksum of the part without tensors is compared."""
+    shared = manifest.content(SHARED, lazily=True)
+    with ZipFile(manifest.path(SHARED)) as archive:
+        archive.read(next(name for name in archive.namelist() if name.endswith("data.pkl")))
+    return shared
 
 
 def _add_false_heads(stored: Tree, manifest: Manifest) -> None:
@@ -64,31 +75,62 @@ def _corrections(data: Tree, version: int) -> Iterator[str]:
                "They are conversations from now on, so start such a run anew")  # fmt: skip
 
 
-def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
-    """Writes into ``settings`` what they leave unset and ``stored`` has otherwise than their ``config``. Returns whether any is.
+def take_the_frame(settings: Settings, stored: Settings) -> None:
+    """Takes the unset settings against which those that are set must be validated: components' names, the length and the batch.
 
-    Code is never taken: a folder must not choose what a command imports.
+    Code is never taken, here or later: a folder must not choose what a command imports.
     """
+    left_out = _left_out(settings, stored)
+    usual = RunConfig().model_dump(mode="json")
+    for path in (STEPS, BATCH_SIZE):
+        was = stored.get(path)
+        if was not in (None, _at(usual, path)) and not _is_set(settings, path) and dotted(path) not in left_out:
+            _tell(settings, path, was)
+            _write(settings, usual, path, was)
+    for path in sorted(settings.components):
+        was, written = stored.get(path), settings.get(path)
+        if not isinstance(was, dict) or not isinstance(written, dict) or _is_set(settings, (*path, "name")):
+            continue
+        if was.get("name") != written.get("name") and dotted(path) not in left_out and not names_code(dotted(path), was):
+            _tell(settings, path, was)
+            _write(settings, usual, path, was | {key: each for key, each in written.items() if _is_set(settings, (*path, key))})
+
+
+def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
+    """Writes into ``settings`` the unset ones that ``stored`` has otherwise than ``config``. Returns whether there are any."""
     settings.notices += [notice for notice in stored.notices if notice not in settings.notices]
     _refuse_moving_tensors(config, stored.tree)
-    left_out = [*OF_ONE_START, *PINNED]
-    if config.training.own_data or stored.get(("training", "own_data")):  # the stored config may be that of another host
-        left_out.append("data")
-    if any(_is_set(settings, key) for key in LENGTHS):
-        left_out += map(dotted, LENGTHS)
-    unset = dict(_unset(settings, config, stored.tree, (), left_out))
+    unset = dict(_unset(settings, config, stored.tree, (), _left_out(settings, stored)))
     now = config.model_dump(mode="json")
     differing = {path: value for path, value in unset.items() if value != _at(now, path)}
     for path, value in differing.items():
-        shown = value.get("name", value) if isinstance(value, dict) else value
-        shown = shown if isinstance(shown, str) and shown else json.dumps(shown)
-        settings.notices.append(f"{dotted(path)} stays {shown}, as in the run's stored config")
+        _tell(settings, path, value)
     # Defaults follow each other inside a section, so all of its settings are written if one differs.
     sections = {path[0] for path in differing}
     for path, value in unset.items():
         if path[0] in sections:
             _write(settings, now, path, value)
     return bool(differing)
+
+
+def _left_out(settings: Settings, stored: Settings) -> list[str]:
+    """Returns the dotted keys that must not be taken. A stored config may be that of another host, with another GPU."""
+    keys = [*OF_ONE_START, *PINNED]
+    if stored.get(("training", "precision")) != "fp32":
+        keys.append("training.precision")
+    if any(each.get(("training", "own_data")) for each in (settings, stored)):
+        keys.append("data")
+    if _is_set(settings, STEPS) or _is_set(settings, EPOCHS):
+        keys += [dotted(STEPS), dotted(EPOCHS)]
+    if _is_set(settings, BEST) and settings.get(BEST) != stored.get(BEST):
+        keys.append("checkpoint.best_is")
+    return keys
+
+
+def _tell(settings: Settings, path: KeyPath, value: Any) -> None:
+    shown = value.get("name", value) if isinstance(value, dict) else value
+    shown = shown if isinstance(shown, str) and shown else json.dumps(shown)
+    settings.notices.append(f"{dotted(path)} stays {shown}, as in the run's stored config")
 
 
 def _unset(settings: Settings, config: Any, stored: Tree, path: KeyPath, left_out: list[str]) -> Iterator[tuple[KeyPath, Any]]:
@@ -103,12 +145,7 @@ def _unset(settings: Settings, config: Any, stored: Tree, path: KeyPath, left_ou
         is_another_component = is_a_section and isinstance(value, ComponentConfig) and was.get("name") != value.name
         if is_a_section and not is_another_component:
             yield from _unset(settings, value, was, inner, left_out)
-        elif names_code(dotted(inner), was):
-            continue
-        elif is_another_component and not _is_set(settings, (*inner, "name")):
-            written = settings.get(inner) or {}
-            yield inner, was | {name: each for name, each in written.items() if _is_set(settings, (*inner, name))}
-        elif not is_a_section and not _is_set(settings, inner):
+        elif not _is_set(settings, inner) and not names_code(dotted(inner), was):
             yield inner, was
 
 

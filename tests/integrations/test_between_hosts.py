@@ -86,26 +86,36 @@ def test_rounds_that_began_on_one_machine_go_on_without_groups(launched, config,
 
 def as_an_earlier_release(*arguments):
     """It had no groups, relayed no parts, and saved no arrangement."""
+    from disttrain.compression.compressed_mean import CompressedMean
     from disttrain.strategies.compressed import Compressed
     from disttrain.training.checkpoint import store
     from disttrain.worlds.hosts import Hosts
 
     store.CHECKPOINT = Format("checkpoint", 12)
-    begin = Compressed.begin
+    begin = CompressedMean.begin
     Hosts.group_size, Compressed.arrangement = 1, {}
-    Compressed.begin = lambda self, *given: (setattr(self, "_relays_parts", False), begin(self, *given))[1]
+    CompressedMean.begin = lambda self, *given, **named: begin(self, *given, **named | {"relays_parts": False})
     return in_turn(*arguments)
 
 
 @slow
-@pytest.mark.parametrize(("hosts", "more"), [((2, 2), ()), ((2, 1, 1), (SHARDED,))], ids=["groups", "two phases"])
-def test_a_run_that_began_with_another_layout_keeps_it(launched, config, tmp_path, hosts, more):
-    settings = ("strategy={name: compressed}", *EQUAL, *more)
+def test_a_run_that_began_without_groups_keeps_that(launched, config, tmp_path):
+    hosts, settings = (2, 2), ("strategy={name: compressed}", *EQUAL)
     runs = [("straight", *settings), ("halves", *settings, STOP)]
     succeed(launched(sum(hosts), as_an_earlier_release, config, tmp_path, runs, hosts))
     succeed(launched(sum(hosts), in_turn, config, tmp_path, [("halves", *settings, RESUME), ("new", *settings)], hosts))
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
     assert distance(tmp_path / "straight", tmp_path / "new") > 0
+
+
+@slow
+def test_a_sharded_run_that_began_in_one_phase_goes_on_in_two(launched, config, tmp_path):
+    hosts, settings = (2, 1, 1), ("strategy={name: compressed}", *EQUAL, SHARDED)
+    runs = [("straight", *settings), ("halves", *settings, STOP), ("stopped", *settings, STOP)]
+    succeed(launched(sum(hosts), as_an_earlier_release, config, tmp_path, runs, hosts))
+    succeed(launched(sum(hosts), in_turn, config, tmp_path, [("halves", *settings, RESUME)], hosts))
+    way = distance(tmp_path / "straight", tmp_path / "stopped")
+    assert 0 < distance(tmp_path / "straight", tmp_path / "halves") < 0.05 * way
 
 
 def with_restored_norms(*arguments):

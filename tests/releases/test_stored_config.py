@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import struct
 
 import pytest
 from pydantic import ValidationError
@@ -66,8 +67,36 @@ def test_a_default_follows_the_setting_that_the_user_has_changed(resumed):
     assert (strategy.bits, strategy.compressor.bits, strategy.warmup_steps) == (2, 2, 5)
 
 
+def test_what_is_set_is_validated_against_the_stored_names_length_and_batch(resumed):
+    began = {"training": {"steps": 2000, "batch_size": 96}, "strategy": {"name": "thin_link"}, "optimizer": {"name": "sgd"}}
+    given = ("training.stop_after=1500", "training.gradient_accumulation=3", "strategy.period=4", "optimizer.momentum=0.25")
+    config = resumed(began, {}, *given).config
+    assert (config.training.steps, config.training.batch_size) == (2000, 96)
+    assert (config.strategy.name, config.strategy.period) == ("thin_link", 4)
+    assert (config.optimizer.name, config.optimizer.momentum) == ("sgd", 0.25)
+
+
+@pytest.mark.parametrize(("best", "direction"), [("accuracy", "highest"), ("validation_loss", None), ("null", None)])
+def test_the_direction_of_the_best_stays_only_with_its_metric(resumed, best, direction):
+    began = {"checkpoint": {"best": "accuracy", "best_is": "highest"}}
+    assert resumed(began, {}, f"checkpoint.best={best}").config.checkpoint.best_is == direction
+
+
+def test_nothing_is_taken_from_a_damaged_checkpoint(resumed, tmp_path):
+    resumed({"optimizer": {"name": "adamw", "lr": 0.25}}, {})
+    store = CheckpointStore(tmp_path / "checkpoints", 0, lambda: [0], token="t")
+    store.save(2, Snapshot({"config": store.shared(1)["config"]}, {}), lambda waited: True)
+    file = store.path(2) / "shared.pt"
+    damaged = file.read_bytes().replace(struct.pack(">d", 0.25), struct.pack(">d", 4096.0))
+    assert damaged != file.read_bytes()
+    file.write_bytes(damaged)
+    loaded = load_config(tmp_path / "mine.yaml", [f"run.directory={tmp_path}", "training.resume=auto"])
+    assert loaded.config.optimizer.lr == 0.25
+
+
 def test_the_settings_of_one_start_are_not_taken(resumed):
     began = {"training": {"stop_after": 1, "gradient_accumulation": 2}, "launch": {"threads": 7}, "recording": {"log_every": 3}}
+    began["training"] |= {"precision": "bf16", "initial_weights": "deleted.safetensors"}
     loaded = resumed(began, {})
     assert (loaded.config.launch, loaded.config.recording) == (RunConfig().launch, RunConfig().recording)
     assert loaded.config.training.stop_after is None

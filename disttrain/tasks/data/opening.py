@@ -28,6 +28,8 @@ UNPACKERS: Mapping[str, Callable[[io.BufferedReader], Any]] = {
     ".zstd": _open_zstd,
 }
 HEAD_BYTES = 4096
+MOST_ZEROS = 0.01
+"""The share of a text's characters that may be NUL."""
 
 
 class Content(NamedTuple):
@@ -87,6 +89,8 @@ def _refuse_other_than_text(path: Path, head: str) -> None:
     """Any bytes would pass for a text to train on, so this refuses the files that are something else."""
     if head.startswith("version https://git-lfs."):
         raise ValueError(f"{path} is a pointer of Git LFS, not the data: run `git lfs pull`")
-    if ("\0" in head and "\ufffd" in head) or suffix_of(path.name) == ".tar":
+    is_binary = head.count("\0") > (0 if "\ufffd" in head else len(head) * MOST_ZEROS)
+    if is_binary or head.startswith("%PDF-") or suffix_of(path.name) == ".tar":
         raise ValueError(f"{path} is not text; `file {for_shell(path)}` tells what it is. Add .gz, .bz2, .xz, .zst or .parquet "
-                         "to the name of such a file, unpack an archive, and save anything else as text or CSV")  # fmt: skip
+                         "to the name of such a file, unpack an archive, and save anything else as text or CSV. For UTF-16 "
+                         "without a byte order mark, run `iconv -f UTF-16LE -t UTF-8`")  # fmt: skip

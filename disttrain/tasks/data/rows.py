@@ -70,6 +70,8 @@ class FileRow(NamedTuple):
             return f"it has {names}, by the first line of the file, which must be the header"
         if len(self.values) > 1 and all(isinstance(each, dict | list) for each in self.values.values()):
             return f"it has {names}; if these are rows under their ids, the file's name must end in .json"
+        if self.values and all(name.isdigit() for name in self.values):
+            return f'it has {names}; if pandas has saved it by columns, give to_json() orient="records"'
         return f"it has {names}" if names else "it is not an object with named values"
 
 
@@ -209,7 +211,8 @@ def _rows_in(text: str, path: Path) -> list[Any]:
         raise _not_json(path, 1, error) from None
     if not isinstance(whole, dict):
         return whole if isinstance(whole, list) else [whole]
-    are_rows = any(members) and all(each is None or isinstance(each, dict) or _is_conversation(each) for each in members)
+    empty = (None, "") if sum(map(bool, members)) > 1 else (None,)  # one object beside an empty text is a single row
+    are_rows = any(members) and all(each in empty or isinstance(each, dict) or _is_conversation(each) for each in members)
     return members if are_rows and not whole.keys() <= COLUMNS_OF_OBJECTS else [whole]
 
 

@@ -119,7 +119,10 @@ def _connect(config: RunConfig, info: RankInfo) -> TorchWorld:
 def refuse_other_settings(world: World, config: RunConfig) -> None:
     refuse_other_versions(world)
     settings = shared_settings(config.in_new_folder() if world.elastic else config, world.elastic)
-    refuse_differences(world, "settings", settings, "Give every host the same config and overrides")
+    fix = "Give every host the same config and overrides"
+    if config.training.resume == "auto":
+        fix += ". A host without a checkpoint cannot take a setting from the run's stored config, so set it to the run's value"
+    refuse_differences(world, "settings", settings, fix)
 
 
 def refuse_other_data(world: World, corpus: Corpus, order: Order) -> None:

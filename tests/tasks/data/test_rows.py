@@ -15,6 +15,7 @@ from disttrain.tasks.data import rows
 from disttrain.tasks.data.examples import read_examples
 from disttrain.tasks.data.finding import ROW_SUFFIXES, documents_at
 from disttrain.tasks.data.notes import Notes, RowNotes
+from disttrain.tasks.data.opening import opened
 from disttrain.tasks.data.rows import read_rows
 from disttrain.tasks.data.text import TextConfig
 
@@ -328,3 +329,32 @@ def test_a_name_on_the_hub_is_loaded_by_datasets(monkeypatch):
         with pytest.raises(ValueError, match="no such file or folder"):
             documents_at([mistyped], [])
     assert asked == [("owner/set", None), ("owner/set", "default"), ("owner/set", None)]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["“Hello there,” she said.", "№;текст\n1;Она сказала, что придёт завтра\n"])
+def test_utf_16_whose_start_does_not_show_it_is_refused_with_the_command_that_converts_it(text, encoding):
+    Path("a.txt").write_bytes(text.encode(encoding))
+    with pytest.raises(ValueError, match="iconv -f UTF-16LE"), opened(Path("a.txt")):
+        pass
+
+
+def test_a_pdf_is_no_text_and_a_stray_zero_does_no_harm():
+    Path("a.txt").write_bytes(b"%PDF-1.7\n1 0 obj\n")
+    with pytest.raises(ValueError, match="is not text"), opened(Path("a.txt")):
+        pass
+    Path("a.txt").write_bytes(text := b"word " * 100 + b"\0 and more")
+    with opened(Path("a.txt")) as content:
+        assert content.stream.read() == text
+
+
+def test_an_empty_text_among_rows_under_ids_is_an_empty_row():
+    Path("a.json").write_text(json.dumps({"a": ROWS[0], "b": "", "c": ROWS[1]}))
+    assert [row.values for row in read_rows(Path("a.json"))] == [ROWS[0], {}, ROWS[1]]
+
+
+def test_a_table_that_pandas_has_saved_by_columns_is_named():
+    Path("a.json").write_text(json.dumps({"question": {"0": "Why?", "1": "How?"}, "answer": {"0": "So.", "1": "Thus."}}))
+    row = next(read_rows(Path("a.json")))
+    assert not row.has("question")
+    assert 'orient="records"' in row.contents
