@@ -14,6 +14,10 @@ class UserError(ValueError):
     """A mistake by the user. It is reported as one clear message without a traceback, with exit code 2."""
 
 
+class LibraryChanged(UserError):
+    """A library lacks something that disttrain needs. No setting is to blame."""
+
+
 class AlreadyReported(Exception):
     """A mistake by the user that has been reported already."""
 
@@ -23,6 +27,8 @@ def users_mistakes(about: str = "") -> Iterator[None]:
     """Context for code that applies the user's settings: a ValueError or TypeError becomes a UserError, prefixed by ``about``."""
     try:
         yield
+    except LibraryChanged:
+        raise
     except (ValueError, TypeError) as error:
         raise UserError(f"{about}{error}") from error
 

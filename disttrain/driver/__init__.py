@@ -11,5 +11,6 @@ A model that FSDP2 shards over several hosts has the route of `full_shard/`. Tha
 sends the weights. It uses the settings of a strategy, but no ``Strategy`` object.
 
 `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
+`inner_ddp.py` and `inner_fsdp2.py` have all private names of DDP and FSDP2 that we use, and check them at the start.
 `balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
 """

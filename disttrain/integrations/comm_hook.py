@@ -20,6 +20,7 @@ from disttrain.core.versions import HOOK_STATE
 from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.driver.ddp.switches import check_for_gradients
 from disttrain.driver.handshake import handshake_for_attach
+from disttrain.driver.inner_ddp import check_ddp, ignored_by
 from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.integrations.choice import chosen
 from disttrain.strategies import StrategyConfig
@@ -88,7 +89,8 @@ class CommHookState:
             raise UserError(f"CommHookState takes the DistributedDataParallel that gets the hook, not a {type(model).__name__}")
         config = strategy if isinstance(strategy, StrategyConfig) and not settings else chosen(strategy, settings)
         refuse_what_needs_an_optimizer(config)
-        admit(model.module, model.parameters_to_ignore, keeps_its_memory=True)
+        check_ddp(model)
+        admit(model.module, ignored_by(model), keeps_its_memory=True)
         weights = _begin_strategy(model, config)
         self.strategy = weights.strategy
         self.hook = DDPRoute(self.strategy, weights.parameters, model)

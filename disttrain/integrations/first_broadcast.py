@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.inner_ddp import check_ddp, ignored_by
 
 WORTH_SAYING_BYTES = 1_000_000
 """A smaller broadcast gets no warning."""
@@ -64,8 +65,10 @@ class _WithoutInitSync:
 
 def warn_of_broadcast(given: Any, ddp: DistributedDataParallel) -> None:
     """Warns of the bytes that the user's DDP has broadcast, and says how to avoid that. ``given`` is ``attach``'s ``model``."""
+    check_ddp(ddp)
+    ignored = ignored_by(ddp)
     named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
-    num_bytes = sum(tensor.numel() * tensor.element_size() for name, tensor in named if name not in ddp.parameters_to_ignore)
+    num_bytes = sum(tensor.numel() * tensor.element_size() for name, tensor in named if name not in ignored)
     if num_bytes < WORTH_SAYING_BYTES:
         return
     fix = _fix(given, ddp)

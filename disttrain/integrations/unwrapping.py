@@ -12,6 +12,8 @@ from disttrain.core.admission import admit
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
+from disttrain.driver.inner_ddp import check_ddp, ignored_by
+from disttrain.driver.inner_fsdp2 import check_fsdp
 from disttrain.driver.stepping import followed
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
@@ -42,6 +44,8 @@ class Unwrapped(NamedTuple):
 def unwrap(model: nn.Module, optimizer: Any, request: Request) -> Unwrapped:
     """Strips the wrappers from a model and its optimizers. Raises a UserError if no strategy could train them."""
     model = innermost(model)
+    check_ddp(model)
+    check_fsdp(model)
     module = model.module if isinstance(model, DistributedDataParallel) else model
     is_a_list = isinstance(optimizer, list | tuple) and len(optimizer) > 0  # an empty one is refused as no optimizer
     given = optimizer if is_a_list else [optimizer]
@@ -55,7 +59,7 @@ def unwrap(model: nn.Module, optimizer: Any, request: Request) -> Unwrapped:
         raise UserError("a part of this model is a DeepSpeed engine: give attach() that engine")
     if not has_fsdp2 and not SHARDS.isdisjoint(type_names):
         raise UserError(SHARDED)
-    admit(module, getattr(model, "parameters_to_ignore", ()), keeps_its_memory=not has_fsdp2)
+    admit(module, ignored_by(model), keeps_its_memory=not has_fsdp2)
     with users_mistakes():
         check_alike([(name, p) for name, p in module.named_parameters() if p.requires_grad], dtypes=False)
     _refuse_a_second_strategy(module, optimizer)

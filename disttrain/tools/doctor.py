@@ -18,6 +18,7 @@ from typing import Any
 from disttrain import __version__
 from disttrain.core.errors import UserError, install_hint
 from disttrain.core.log import write_line
+from disttrain.core.torch_versions import OLDEST_TORCH
 from disttrain.worlds.process.rank_info import RankInfo, others
 from disttrain.worlds.process.shutdown import DONE, FAILED, describe
 
@@ -134,8 +135,8 @@ def _torch() -> Iterator[Diagnosis]:
     except Exception as error:  # a broken installation may raise anything
         yield Diagnosis("torch", False, f"cannot be imported: {error}", "pip install --force-reinstall torch", needed=True)
         return
-    ok = tuple(map(int, torch.__version__.split("+")[0].split(".")[:2])) >= (2, 9)
-    yield Diagnosis("torch", ok, torch.__version__, "pip install --upgrade 'torch>=2.9'", needed=True)
+    ok = tuple(map(int, torch.__version__.split("+")[0].split(".")[:2])) >= tuple(map(int, OLDEST_TORCH.split(".")))
+    yield Diagnosis("torch", ok, torch.__version__, f"pip install --upgrade 'torch>={OLDEST_TORCH}'", needed=True)
     yield Diagnosis("threads", True, _threads(torch.get_num_threads()))
     yield from _backends()
     yield _gpu()

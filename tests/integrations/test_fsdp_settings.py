@@ -230,8 +230,8 @@ def an_unknown_setting():
     """A later torch might add the replicas' gradients in another way."""
     reduce = _fsdp_param_group.foreach_reduce
 
-    def by_the_replicas(parameters, gradients, *rest):
-        return reduce(parameters, [gradient * rest[7].size() for gradient in gradients], *rest)
+    def by_the_replicas(parameters, gradients, *rest, **options):
+        return reduce(parameters, [gradient * rest[7].size() for gradient in gradients], *rest, **options)
 
     return patch.object(_fsdp_param_group, "foreach_reduce", by_the_replicas)
 
@@ -278,7 +278,7 @@ def test_the_proof_finds_a_setting_of_a_single_block_that_the_route_ignores(work
 def in_another_way(world):
     """A later torch might reduce by a function that the proof does not watch."""
     program = Program(world, "attach")
-    unseen = patch.object(proof.ReductionProof, "_note", lambda _, number, reduce, *rest: reduce(*rest))
+    unseen = patch.object(proof.ReductionProof, "_note")
     with unseen, pytest.raises(UserError, match="cannot prove"):
         program.train()
 

@@ -58,7 +58,7 @@ def the_proof_does_not_wait_for_fsdp():
     reduced = ReductionProof._reduced
 
     def without_waiting(proof, call, piece, by_fsdp):
-        call.group.device_handle.synchronize = lambda: None
+        call.group.synchronize = lambda: None
         return reduced(proof, call, piece, by_fsdp)
 
     ReductionProof._reduced = without_waiting

@@ -5,11 +5,11 @@ present ones. In between, workers add their buckets entry by entry. So any diffe
 """
 
 import torch
-from torch.nn.parallel import DistributedDataParallel, distributed
+from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.hashes import checksum
 from disttrain.core.log import logger
-from disttrain.core.wrapping import replaced
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
@@ -36,23 +36,10 @@ def agree_on_strides(weights: WholeWeights, world: World, ddp: DistributedDataPa
             logger.warning(FORMATS_DIFFER)
     # The script may have converted the model after it has built DDP, and DDP does not show whether it has.
     if ddp is not None and any(fingerprints):
-        _build_buckets_anew(ddp)
+        InnerDDP(ddp).build_buckets_anew()
 
 
 def _fingerprint(weights: WholeWeights) -> int:
     """Returns a hash of the strides that are not contiguous; 0 if there are none."""
     hashes = [checksum(torch.tensor(p.stride(), device="cpu"), name) for name, p in weights.permuted.items()]
     return sum(hashes) % 2**60  # fits into int64
-
-
-def _build_buckets_anew(ddp: DistributedDataParallel) -> None:
-    """Gives ``ddp`` a new reducer, as unpickling does.
-
-    With ``find_unused_parameters``, the old one never rebuilds its buckets.
-    """
-    group = ddp.process_group
-    ddp.reducer._remove_autograd_hooks()
-    with replaced(distributed, "_get_default_group", lambda: group):  # __setstate__ always takes the default group
-        ddp.__setstate__({})
-    ddp._has_rebuilt_buckets = False
-    ddp._static_graph_delay_allreduce_enqueued = False

@@ -11,7 +11,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from inspect import signature
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -25,6 +24,7 @@ from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, flat_gradients_in, gradients_in
 from disttrain.driver.graph_capture import refuse_graph_capture
+from disttrain.driver.inner_ddp import InnerDDP, check_ddp, without_syncing_buffers
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
@@ -80,9 +80,8 @@ class DDPRoute(GradientRoute):
             refuse_other_accelerators(next(iter(parameters.values())).device)
         self._strategy = strategy
         self._world = strategy.world
-        self._is_static = getattr(ddp, "static_graph", False)
-        skips_unused = getattr(ddp, "skip_all_reduce_unused_params", False)
-        self._skips_buckets = skips_unused and (ddp.find_unused_parameters or self._is_static)
+        self._is_static = ddp.static_graph
+        self._skips_buckets = InnerDDP(ddp).skips_unused_buckets
         self._saved_buckets = SavedBuckets()
         self._lay_out(parameters)
         self._loop: TrainingLoop | None = None
@@ -341,8 +340,6 @@ def _buffer_after(buffer: Tensor, done: torch.futures.Future[Tensor]) -> Tensor:
 
 def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:
     """Wraps a module in DDP, without DDP's initial broadcast of the parameters."""
-    known = signature(DistributedDataParallel).parameters  # the option was renamed in torch 2.13
-    sync_buffers = "forward_sync_buffers" if "forward_sync_buffers" in known else "broadcast_buffers"
     device = next(p.device for p in module.parameters() if p.requires_grad)
     options: dict[str, Any] = {
         "device_ids": [device.index] if device.type == "cuda" else None,
@@ -350,10 +347,12 @@ def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> Distribu
         "init_sync": False,  # sync_initial_state() has done it
         "gradient_as_bucket_view": True,
         "find_unused_parameters": strategy.context.find_unused_parameters,
-        sync_buffers: False,  # the driver turns it on if there are buffers to broadcast
+        **without_syncing_buffers(),  # the driver turns it on if there are buffers to broadcast
     }
     flat_parameters = strategy.x
     job_megabytes = least_entries(strategy.layout) * flat_parameters.element_size() / 2**20
     if strategy.gradients is not None and job_megabytes > DDPS_MEGABYTES:  # smaller buckets would only wait for each other
         options["bucket_cap_mb"] = math.ceil(job_megabytes)
-    return DistributedDataParallel(module, **options)
+    ddp = DistributedDataParallel(module, **options)
+    check_ddp(ddp)
+    return ddp

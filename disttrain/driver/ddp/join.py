@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from disttrain.core.errors import UserError
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.worlds.process_groups import shared_group
 
 
@@ -53,9 +54,10 @@ class CatchUpHook(JoinHook):
 
     def _before_forward(self, *_: Any) -> None:
         """Runs before the first pass inside ``join()``. By then torch has read the group, and enabled its join config."""
-        config = self._ddp._join_config
+        inner = InnerDDP(self._ddp)
+        throws = inner.is_in_join and inner.join_throws
         self._restore_ddp()
-        if config.enable and config.throw_on_early_termination:
+        if throws:
             raise UserError(
                 "join(throw_on_early_termination=True) would make all workers wait for each other in every step: remove that "
                 "option, and a worker that has ended takes part with nothing to add"
@@ -64,7 +66,7 @@ class CatchUpHook(JoinHook):
     def _restore_ddp(self) -> None:
         """Gives DDP its own process group back, and disables its join config."""
         self._ddp.process_group = self._group
-        self._ddp._join_config = self._ddp._join_config.construct_disabled_join_config()  # type: ignore[no-untyped-call]
+        InnerDDP(self._ddp).disable_join()
         if self._next_forward is not None:
             self._next_forward.remove()
 

@@ -1,12 +1,11 @@
 """Sets DDP's flags for syncing gradients and buffers before each forward pass, so that DDP sends nothing that is not counted.
 
-A loop may set ``require_backward_grad_sync`` itself, as nanoGPT does. It can turn the sync off that way, but not on in a step in
-which the strategy exchanges no gradients. The other flag, ``require_forward_param_sync``, lets DDP broadcast the buffers.
+A loop may set the flag for gradients itself, as nanoGPT does. It can turn the sync off that way, but not on in a step in which
+the strategy exchanges no gradients.
 """
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,11 +13,12 @@ from torch import nn
 from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.driver.ddp.join import CatchUpHook
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.driver.model_state.buffer_broadcast import BufferBroadcast, BufferWatch
 from disttrain.driver.model_state.whole import WholeWeights, has_sparse_gradients
 from disttrain.strategies.base import Strategy
@@ -28,6 +28,10 @@ from disttrain.worlds.same_start import logs_for_host
 CALL_THE_MODULE = (
     "torch's DDP has averaged this step's gradients, which the strategy does not exchange: call model(...) and not "
     "model.forward(...), or accumulate inside model.no_sync()"
+)
+NOTHING_TO_FINALIZE = (
+    "the strategy exchanges no gradients in this step, so DDP's finalize_backward() would fail: remove that call and "
+    "require_manual_backward_finalization, or use a strategy that averages gradients in every backward pass, such as quantized"
 )
 NOT_EXCHANGED = (
     "optimizer.step() was called with gradients that no other worker has seen: call the model that DDP or prepare() returned, "
@@ -87,8 +91,9 @@ class DDPWrapper(Wrapper):
     def __init__(
         self, ddp: DistributedDataParallel, weights: WholeWeights, hook: DDPRoute | None = None, is_ours: bool = False
     ) -> None:
+        self._inner = InnerDDP(ddp)
         has_buffers = is_ours or bool(ddp.broadcast_buffers)
-        super().__init__(ddp, BufferWatch.of(ddp.module, ddp.parameters_to_ignore) if has_buffers else BufferWatch(lambda: {}))
+        super().__init__(ddp, BufferWatch.of(ddp.module, self._inner.ignored) if has_buffers else BufferWatch(lambda: {}))
         self.carries_gradients = hook is not None
         self._ddp = ddp
         self._weights = weights
@@ -101,23 +106,14 @@ class DDPWrapper(Wrapper):
         if hook is None:
             ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
         ddp.broadcast_buffers = hook is not None and bool(self.buffers.buffers())
-        vars(ddp)["_sync_module_buffers"] = UncopiedHook(uncompiled(self._broadcast_buffers))  # DDP.join() calls it too
-        weights.undo.callback(self._silence)
+        self._inner.replace_the_broadcast(UncopiedHook(uncompiled(self._broadcast_buffers)))
+        weights.undo.callback(self._inner.silence)
         weights.undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
         self.update_sync()
 
-    def _silence(self) -> None:
-        """Leaves a DDP that can still be called, and sends nothing."""
-        ddp = self._ddp
-        vars(ddp).pop("_sync_module_buffers", None)
-        ddp.broadcast_buffers = False
-        ddp.require_backward_grad_sync = False
-        # torch's reducer aborts the process if it outlives the process group.
-        ddp.reducer = SimpleNamespace(_rebuild_buckets=lambda: False)  # type: ignore[assignment]
-
     @property
     def is_in_join(self) -> bool:
-        return bool(self._ddp._join_config.enable)
+        return self._inner.is_in_join
 
     @property
     def shares_buffers(self) -> bool:
@@ -131,13 +127,13 @@ class DDPWrapper(Wrapper):
 
     def update_sync(self) -> None:
         """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
-        self._ddp.require_backward_grad_sync = syncs_in_backward(self._strategy)
+        self._inner.syncs_gradients = syncs_in_backward(self._strategy)
         if not syncs_in_backward(self._strategy):
-            self._ddp.require_forward_param_sync = False
+            self._inner.syncs_buffers = False
 
     def check_the_exchange(self) -> None:
         if not syncs_in_backward(self._strategy):
-            if self._ddp.require_forward_param_sync:  # torch sets it in a pass whose gradients it reduces
+            if self._inner.syncs_buffers:  # torch sets it in a pass whose gradients it reduces
                 raise UserError(CALL_THE_MODULE)
         elif self._hook is not None and not self._hook.was_called():
             raise UserError(NOT_EXCHANGED)
@@ -145,15 +141,18 @@ class DDPWrapper(Wrapper):
     def _before_forward(self, *_: Any) -> None:
         """Sets both flags for this pass. Under ``no_grad`` nothing is broadcast, because the other workers may make no pass."""
         if not syncs_in_backward(self._strategy):
-            self._ddp.require_backward_grad_sync = False
-        self._ddp.require_forward_param_sync = False
+            self._inner.syncs_gradients = False
+            if self._inner.is_finalized_by_the_loop:
+                with ending_with_the_message():
+                    raise UserError(NOTHING_TO_FINALIZE)
+        self._inner.syncs_buffers = False
         if self._hook is None or not torch.is_grad_enabled():
             return
         self._weights.undo_conversions()
         if self.shares_buffers:
             has_exchanged_since_broadcast = self._hook.exchanges != self._exchanges
-            self._ddp.require_forward_param_sync = self._last_pass_synced or has_exchanged_since_broadcast
-            self._last_pass_synced = self._ddp.require_backward_grad_sync and not self._may_repeat_passes
+            self._inner.syncs_buffers = self._last_pass_synced or has_exchanged_since_broadcast
+            self._last_pass_synced = self._inner.syncs_gradients and not self._may_repeat_passes
 
     def _broadcast_buffers(self, source: int) -> None:
         assert self._hook is not None
@@ -168,7 +167,7 @@ def shares_buffers(strategy: Strategy) -> bool:
 
 def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, strategy: Strategy) -> None:
     """Raises a ValueError if some of the module's gradients cannot pass through a strategy that has begun."""
-    if ddp is not None and ddp._delay_all_reduce_params:
+    if ddp is not None and InnerDDP(ddp).delayed_parameters:
         raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
     if strategy.gradients is not None and has_sparse_gradients(module):
         raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or use ddp")
@@ -176,7 +175,7 @@ def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, 
 
 def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
     """Raises a ValueError if the script has given its DDP a communication hook, and the strategy needs to register its own."""
-    name = own_hook_of(ddp)
+    name = InnerDDP(ddp).own_hook
     if not name:
         return
     if strategy.reduces_gradients:
@@ -184,8 +183,3 @@ def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
                          '"ddp_cast" sends 16 bits, and "compressed" has PowerSGD and other compressors')  # fmt: skip
     if logs_for_host(strategy.world):
         logger.warning(f"the workers exchange no gradients, so DDP's communication hook {name} is never called: remove it")
-
-
-def own_hook_of(ddp: DistributedDataParallel) -> str:
-    """Returns the name of the communication hook that the script has given its DDP; empty if there is none."""
-    return str(ddp._get_ddp_logging_data().get("comm_hook") or "")  # type: ignore[no-untyped-call]

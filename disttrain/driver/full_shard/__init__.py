@@ -9,5 +9,5 @@
    compressed sums to the other hosts.
 3. After the optimizer's step, `weights.py` marks the shards whose copies are stale. `steps.py` registers the hooks for that.
 
-`fsdp_groups.py` reads FSDP's private attributes. `proof.py` compares both collectives with FSDP's own, once at the start.
+`fsdp_groups.py` describes FSDP's buffers. `proof.py` compares both collectives with FSDP's own, once at the start.
 """

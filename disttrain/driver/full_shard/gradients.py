@@ -10,10 +10,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from disttrain.core.errors import ending_with_the_message
-from disttrain.core.wrapping import replaced, wrapped
+from disttrain.core.wrapping import replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
+from disttrain.driver.inner_fsdp2 import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
@@ -29,28 +30,30 @@ class ReduceScatter:
 
     def __init__(
         self,
-        fsdp_group: Any,
+        fsdp_group: FSDPGroup,
         names: Sequence[str],
         exchange: FullShard,
-        defers: Callable[[Any], bool],
+        defers: Callable[[FSDPGroup], bool],
         baseline: BaselineTraffic,
         undo: ExitStack,
     ) -> None:
         self._exchange = exchange
         self._fsdp_group = fsdp_group
-        self._parameters = dict(zip(names, fsdp_group.fsdp_params, strict=True))
+        self._parameters = dict(zip(names, fsdp_group.parameters, strict=True))
+        self._names = {parameter: name for name, parameter in self._parameters.items()}
         self._defers = defers
         self._baseline = baseline
-        self._present: list[str] = []  # the parameters in FSDP's next buffer
+        self._present: list[str] = []  # the parameters in FSDP's next buffer, in its order
         self._deferred: set[str] = set()  # those whose sums wait
-        undo.enter_context(replaced(fsdp_group, "_reduce_scatter_comm", self))
-        undo.enter_context(wrapped(fsdp_group, "post_backward", self._post_backward))
+        self._first_dtype: torch.dtype | None = None
+        undo.enter_context(replaced(fsdp_group, "reduce_scatter", self))
+        undo.enter_context(fsdp_group.around_reducing(self._post_backward))
 
     @property
     def lacks_sums(self) -> bool:
         """Whether the parameters have gradients that lack the other hosts' sums."""
-        is_kept_by_fsdp = self._fsdp_group._partial_reduce_output is not None  # as on a hybrid mesh with one row
-        return any(is_kept_by_fsdp or self._parameters[name].sharded_param.grad is not None for name in self._deferred)
+        is_kept_by_fsdp = self._fsdp_group.keeps_partial_sums  # as on a hybrid mesh with one row
+        return any(is_kept_by_fsdp or self._parameters[name].sharded.grad is not None for name in self._deferred)
 
     def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
         """FSDP calls it for every group in every pass, also for one that the pass has not used."""
@@ -60,17 +63,21 @@ class ReduceScatter:
         if self._deferred and not self.lacks_sums:  # the loop has dropped the gradients
             self._exchange.drop_deferred(self._deferred)
             self._deferred = set()
-        if self._deferred and fsdp_group.reduce_grads and not self._defers(fsdp_group):
+        if self._deferred and fsdp_group.reduces and not self._defers(fsdp_group):
             self._give_zeros_to_the_deferred()
-        self._present = [name for name, each in self._parameters.items() if fsdp.has_a_gradient(fsdp_group, each)]
-        original(*arguments)
+        self._present = []
+        with watching_reductions(self._note):
+            original(*arguments)
+
+    def _note(self, reduction: Reduction, _: list[Tensor]) -> None:
+        self._present = [self._names[parameter] for parameter in reduction.parameters]
 
     def _give_zeros_to_the_deferred(self) -> None:
         """Makes FSDP reduce the parameters that only earlier passes have used, because their sums must still arrive."""
         for name in self._deferred:
             parameter = self._parameters[name]
-            if not fsdp.has_a_gradient(self._fsdp_group, parameter):
-                parameter.unsharded_param.grad = torch.zeros_like(parameter.unsharded_param)
+            if not parameter.has_a_gradient:
+                parameter.give_a_zero_gradient()
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -83,15 +90,17 @@ class ReduceScatter:
         defers = self._defers(self._fsdp_group)
         self._count(input_tensor, group, defers)
         present = set(self._present)
-        names = [name for name, each in self._parameters.items() if each.sharded_param.requires_grad or name in present]
-        row = fsdp.row_of([self._parameters[name] for name in names], names, [input_tensor.dtype] * len(names), group.size())
+        names = [name for name, each in self._parameters.items() if each.sharded.requires_grad or name in present]
+        # The buffer's dtype may depend on the parameters that a pass has used. A new bucket would lose the sums that wait.
+        self._first_dtype = self._first_dtype or input_tensor.dtype
+        row = fsdp.row_of([self._parameters[name] for name in names], names, [self._first_dtype] * len(names), group.size())
         bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
         exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
         self._deferred = self._deferred | present if defers else set()
 
     def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
         exchange = self._exchange
-        entries = sum(self._parameters[name].padded_sharded_param_size.numel() for name in self._present)
+        entries = sum(self._parameters[name].padded_size.numel() for name in self._present)
         if entries * group.size() != len(buffer):  # this is so in all processes, or FSDP's own collective would fail too
             refuse_a_difference(
                 exchange, "reduce-scatter", fsdp.FSDP2, "it lays out gradients in a way that disttrain does not know"
@@ -110,8 +119,4 @@ class ReduceScatter:
 
 
 def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:
-    from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
-
-    DefaultReduceScatter()(
-        output_tensor=output, input_tensor=sample, group=group, op=op
-    )  # torch's others need memory of their own
+    default_reduce_scatter()(output_tensor=output, input_tensor=sample, group=group, op=op)

@@ -29,8 +29,8 @@ from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.full_shard.weights import GatheredWeights, gathered_weights_of
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.handshake import handshake_for_attach
+from disttrain.driver.inner_fsdp2 import FSDPGroup, fsdp_groups_of, sharded_modules
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
-from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.full_shard.exchange import EACH_PASS, FullShard, processes_per_host
@@ -71,8 +71,8 @@ def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: T
     return FullShardRoute(module, exchanges, traffic) if exchanges else None
 
 
-def _connect(fsdp_group: Any, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
-    group = fsdp.process_group_of(fsdp_group)
+def _connect(fsdp_group: FSDPGroup, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
+    group = fsdp_group.process_group
     prepare_gloo(group)
     world = TorchWorld(group, traffic=traffic, device=exchange_device(fsdp_group.device))
     spans_hosts = traffic.spans_hosts
@@ -86,8 +86,8 @@ def _connect(fsdp_group: Any, config: InGroupsConfig, traffic: Traffic, seed: in
     return FullShard(world, config, seed)
 
 
-def _ranks_of(fsdp_group: Any) -> tuple[int, ...]:
-    group = fsdp.process_group_of(fsdp_group)
+def _ranks_of(fsdp_group: FSDPGroup) -> tuple[int, ...]:
+    group = fsdp_group.process_group
     return () if group is None else tuple(dist.get_process_group_ranks(group))
 
 
@@ -122,11 +122,11 @@ class FullShardRoute(GradientRoute):
         for fsdp_module in fsdp.outermost(fsdp_modules_of(module)):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
 
-    def _scatter_for(self, number: int, fsdp_group: Any) -> ReduceScatter:
-        names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.fsdp_params))]
+    def _scatter_for(self, number: int, fsdp_group: FSDPGroup) -> ReduceScatter:
+        names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.parameters))]
         return ReduceScatter(fsdp_group, names, self._fsdp_groups[fsdp_group], self._defers, self.baseline, self._undo)
 
-    def _exchanges_of(self, module: nn.Module) -> dict[Any, FullShard]:
+    def _exchanges_of(self, module: nn.Module) -> dict[FSDPGroup, FullShard]:
         ranks = {fsdp_group: _ranks_of(fsdp_group) for fsdp_group in fsdp_groups_of(module)}
         return {fsdp_group: self._exchanges[ranks[fsdp_group]] for fsdp_group in ranks if ranks[fsdp_group] in self._exchanges}
 
@@ -154,12 +154,12 @@ class FullShardRoute(GradientRoute):
 
     def include_other_models(self) -> None:
         """Replaces the all-gathers of each new sharded model that has no route, if its processes are among ours."""
-        new = [module for module in fsdp.sharded_modules() if module not in self._seen]
+        new = [module for module in sharded_modules() if module not in self._seen]
         self._seen.update(new)
         for module in fsdp.outermost(new) if self._first.keeps_a_copy else ():
             exchanges = self._exchanges_of(module)
             is_free = (
-                all(fsdp.is_replaceable(fsdp_group._all_gather_comm) for fsdp_group in exchanges)
+                all(fsdp.is_replaceable(fsdp_group.all_gather) for fsdp_group in exchanges)
                 and gathered_weights_of(module) is None
             )
             if exchanges and is_free:
@@ -176,20 +176,20 @@ class FullShardRoute(GradientRoute):
             self._has_a_new_pass = True
             self.include_other_models()
 
-    def _defers(self, fsdp_group: Any) -> bool:
+    def _defers(self, fsdp_group: FSDPGroup) -> bool:
         """Runs before each reduction, and returns whether its sums for other hosts are deferred to a later pass."""
         if self._has_a_new_pass:
             self._has_a_new_pass = False
-            accumulates = any(each.sharded_param.grad is not None for each in fsdp_group.fsdp_params)
+            accumulates = any(each.sharded.grad is not None for each in fsdp_group.parameters)
             self._passes = self._passes + 1 if accumulates else 1
         loop = self._loop
-        is_last = fsdp.is_a_last_pass(fsdp_group) and (loop is None or (loop.completes and not loop.accumulates()))
+        is_last = fsdp_group.is_in_a_last_pass and (loop is None or (loop.completes and not loop.accumulates()))
         return not is_last and self._may_defer()
 
     def _may_defer(self) -> bool:
         if self._can_defer is None:
-            parameters = [each for fsdp_group in self._fsdp_groups for each in fsdp_group.fsdp_params]
-            entries = sum(each.padded_sharded_param_size.numel() for each in parameters if each.sharded_param.requires_grad)
+            parameters = [each for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters]
+            entries = sum(each.padded_size.numel() for each in parameters if each.sharded.requires_grad)
             fits = [exchange.can_defer(entries, self._weights.copy_bytes) for exchange in self._exchanges.values()]
             self._can_defer = all(fits)
         return self._can_defer
@@ -198,13 +198,13 @@ class FullShardRoute(GradientRoute):
 
     def _is_stepped_by(self, optimizer: Optimizer) -> bool:
         stepped = stepped_ids(optimizer)
-        return any(id(each.sharded_param) in stepped for fsdp_group in self._fsdp_groups for each in fsdp_group.fsdp_params)
+        return any(id(each.sharded) in stepped for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
             self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
             for fsdp_group in self._fsdp_groups:
-                COUNTED[fsdp.process_group_of(fsdp_group)] = Traffic()
+                COUNTED[fsdp_group.process_group] = Traffic()
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if not self._is_stepped_by(optimizer):
@@ -219,7 +219,7 @@ class FullShardRoute(GradientRoute):
 
     def _count_the_optimizers_bytes(self) -> None:
         for fsdp_group, exchange in self._fsdp_groups.items():
-            sent = COUNTED.pop(fsdp.process_group_of(fsdp_group), None)
+            sent = COUNTED.pop(fsdp_group.process_group, None)
             if sent is not None:
                 host_bytes = exchange.world.hosts.to_all(sent.wire_bytes)
                 self.traffic.add(sent.payload_bytes, sent.wire_bytes, host_bytes)

@@ -24,7 +24,7 @@ from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_differe
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.graph_capture import refuse_graph_capture
-from disttrain.driver.sharded.counting import fsdp_groups_of
+from disttrain.driver.inner_fsdp2 import FSDPGroup, default_all_gather, fsdp_groups_of
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.messages import RowOfShards
 from disttrain.strategies.full_shard.weights import WeightCopy
@@ -46,7 +46,7 @@ class GatheredWeights:
     """
 
     def __init__(
-        self, module: nn.Module, exchanges: Mapping[Any, FullShard], baseline: BaselineTraffic, is_trained: bool
+        self, module: nn.Module, exchanges: Mapping[FSDPGroup, FullShard], baseline: BaselineTraffic, is_trained: bool
     ) -> None:
         for fsdp_module in fsdp_modules_of(module):
             earlier = gathered_weights_of(fsdp_module)
@@ -60,7 +60,7 @@ class GatheredWeights:
         self._unchecked: list[_AllGather] = []  # its FSDP groups, until the first of them is gathered
         self._module = module
         for fsdp_group, gather in self._gathers.items():
-            self._undo.enter_context(replaced(fsdp_group, "_all_gather_comm", gather))
+            self._undo.enter_context(replaced(fsdp_group, "all_gather", gather))
         for fsdp_module in fsdp_modules_of(module):
             self._watch(fsdp_module)
         watch_steps(self._before_step, self._after_step, self._undo)
@@ -126,7 +126,7 @@ class GatheredWeights:
     def _stepped_by(self, optimizer: Optimizer) -> Iterable[tuple[WeightCopy, list[int]]]:
         stepped = stepped_ids(optimizer)
         for fsdp_group, gather in self._gathers.items():
-            indices = [index for index, each in enumerate(fsdp_group.fsdp_params) if id(each.sharded_param) in stepped]
+            indices = [index for index, each in enumerate(fsdp_group.parameters) if id(each.sharded) in stepped]
             if indices and gather.weights is not None:
                 yield gather.weights, indices
 
@@ -136,19 +136,19 @@ class _AllGather:
 
     weights: WeightCopy | None = None
 
-    def __init__(self, gathered: GatheredWeights, fsdp_group: Any, exchange: FullShard) -> None:
+    def __init__(self, gathered: GatheredWeights, fsdp_group: FSDPGroup, exchange: FullShard) -> None:
         self.exchange = exchange
         self._gathered = gathered
         self._fsdp_group = fsdp_group
-        self._original = fsdp_group._all_gather_comm
+        self._original = fsdp_group.all_gather
 
     def _row(self) -> RowOfShards:
-        parameters = self._fsdp_group.fsdp_params
-        dtypes = [fsdp.gathered_dtype(self._fsdp_group, each) for each in parameters]
+        parameters = self._fsdp_group.parameters
+        dtypes = [each.gathered_dtype for each in parameters]
         return fsdp.row_of(parameters, [str(index) for index in range(len(parameters))], dtypes, self.exchange.world.size)
 
     def _shards(self) -> list[Tensor]:
-        return [each._sharded_param_data for each in self._fsdp_group.fsdp_params]
+        return [each.flat_shard for each in self._fsdp_group.parameters]
 
     @property
     def copy_bytes(self) -> int:
@@ -159,7 +159,7 @@ class _AllGather:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        if group is not fsdp.process_group_of(self._fsdp_group):  # reshard_after_forward has left the weights in a smaller group
+        if group is not self._fsdp_group.process_group:  # reshard_after_forward has left the weights in a smaller group
             return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
         sent_by_fsdp = all_to_all_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
@@ -189,9 +189,7 @@ class _AllGather:
         return weights
 
     def _by_fsdp(self, group: Any, output: Tensor, own: Tensor) -> None:
-        from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
-
-        DefaultAllGather()(output_tensor=output, input_tensor=own, group=group)  # torch's others need memory of their own
+        default_all_gather()(output_tensor=output, input_tensor=own, group=group)
 
     def _has_the_layout(self, weights: WeightCopy, own: Tensor) -> bool:
         """Returns whether FSDP's input begins each shard where we expect it, with the tensor that we watch."""
@@ -199,8 +197,9 @@ class _AllGather:
             return False
         expected = []
         found = []
-        for shard, tensor, offset in zip(weights.shards, self._shards(), weights.offsets, strict=True):
-            expected.append(tensor[:COMPARED_ENTRIES].to(own.device, shard.dtype).view(torch.uint8))
+        for shard, parameter, offset in zip(weights.shards, self._fsdp_group.parameters, weights.offsets, strict=True):
+            beginning = parameter.flat_shard[: min(COMPARED_ENTRIES, parameter.entries_before_padding)]
+            expected.append(beginning.to(own.device, shard.dtype).view(torch.uint8))
             found.append(own.view(torch.uint8)[offset : offset + len(expected[-1])])
         return not (torch.cat(expected) != torch.cat(found)).any()
 

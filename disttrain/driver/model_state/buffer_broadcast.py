@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.log import logger
 from disttrain.core.tensors import values_differ
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.worlds.traffic import broadcast_wire_bytes
 from disttrain.worlds.world import World
 
@@ -128,10 +129,10 @@ class BufferBroadcast:
     """
 
     def __init__(self, ddp: DistributedDataParallel, world: World, watch: BufferWatch) -> None:
-        self._ddp = ddp
+        self._ddp = InnerDDP(ddp)
         self._world = world
         self._watch = watch
-        locations = locations_of_buffers(ddp.module, ddp.parameters_to_ignore).values()
+        locations = locations_of_buffers(ddp.module, self._ddp.ignored).values()
         self._has_persistent_buffers = any(key not in layer._non_persistent_buffers_set for layer, key in locations)
         self._kinds: dict[str, str] = {}  # of the changed buffers, as they were last sent to the others
         self._names_to_send: list[str] = []
@@ -153,7 +154,7 @@ class BufferBroadcast:
         num_bytes = sum(tensor.nbytes for tensor in tensors)
         world.traffic.add(num_bytes, broadcast_wire_bytes(num_bytes, (world.rank - source) % world.size, world.size))
         with world.traffic.waiting(tensors[0].device, "the broadcast of buffers"):
-            self._ddp._distributed_broadcast_coalesced(tensors, self._ddp.broadcast_bucket_size, source)  # type: ignore[no-untyped-call]
+            self._ddp.broadcast(tensors, source)
 
     def _agree(self) -> None:
         """Agrees with the other workers on the buffers to send.

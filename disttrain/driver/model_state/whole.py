@@ -22,6 +22,7 @@ from disttrain.core.forwarding import legacy
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.core.parameters import CONVERTED_LATE, Layout, alignment_of, check_alike, lay_out, move
+from disttrain.driver.inner_ddp import ignored_by
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.fused_strides import match_strides
 from disttrain.driver.model_state.rounding import in_16_bits
@@ -91,7 +92,7 @@ class WholeWeights(ModelWeights):
     def __init__(
         self, module: nn.Module, strategy: Strategy, world: World, seed: int = 0, ddp: DistributedDataParallel | None = None
     ) -> None:
-        ignored = () if ddp is None else ddp.parameters_to_ignore
+        ignored = ignored_by(ddp)
         trained = {name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored}
         x, layout = self._lay_out(trained)
         context = strategy.context

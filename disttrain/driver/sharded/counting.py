@@ -11,13 +11,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain.core.dtensors import fsdp_modules_of
+from disttrain.driver.inner_fsdp2 import fsdp_groups_of, is_a_default
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-REPLACEABLE = ("DefaultAllGather", "DefaultReduceScatter", "_Counted")
-"""FSDP's own collectives, and ours from an earlier ``attach``."""
 
 
 def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:
@@ -35,17 +34,8 @@ def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: boo
 
 def has_own_collectives(module: nn.Module) -> bool:
     """Returns whether a script has replaced FSDP's collectives, which counting would undo. Torch has no public way to ask."""
-    kinds = {type(comm) for group in fsdp_groups_of(module) for comm in (group._all_gather_comm, group._reduce_scatter_comm)}
-    return any(kind.__name__ not in REPLACEABLE for kind in kinds)
-
-
-def fsdp_groups_of(module: nn.Module) -> list[Any]:
-    """Returns FSDP's own objects for the parameters that it gathers and reduces together."""
-    groups: list[Any] = []
-    for part in fsdp_modules_of(module):
-        state = part._get_fsdp_state()
-        groups += getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]  # older torch has only one
-    return [group for group in groups if group]
+    collectives = [each for group in fsdp_groups_of(module) for each in (group.all_gather, group.reduce_scatter)]
+    return not all(is_a_default(each) or type(each) is _Counted for each in collectives)  # ours are from an earlier attach()
 
 
 class _Counted:

@@ -12,6 +12,7 @@ turn the all-reduce off. Replicas are apart while it is off. These of FSDP's set
 reduce-scatter, or its own group       format
 ``set_requires_gradient_sync``,        work as before: a pass without FSDP's all-reduce has no exchange either
 ``set_requires_all_reduce``
+``set_custom_all_reduce``              may reach the other replicas whatever its group is. It is refused while they are apart
 ``set_all_reduce_hook``, and hooks     expect the mean of all replicas, which exists only later. They are refused where a
 after a shard's gradient               strategy averages gradients
 =====================================  ========================================================================================
@@ -27,14 +28,18 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from disttrain.core.errors import UserError
-from disttrain.core.wrapping import replaced, wrapped
-from disttrain.driver.sharded.counting import fsdp_groups_of
+from disttrain.core.errors import UserError, ending_with_the_message
+from disttrain.core.wrapping import replaced
+from disttrain.driver.inner_fsdp2 import FSDPGroup, fsdp_groups_of
 
 Hook = Callable[[Tensor], None]
 SEES_ONE_HOST = (
     "{hook} would see only its own host's gradients, because the strategy averages them between the hosts after it has run: "
     "move that work after backward, or use the strategy ddp"
+)
+OWN_ALL_REDUCE = (
+    "the program gives FSDP its own all-reduce, and the strategy would replace it: remove that call of set_custom_all_reduce, "
+    "or use the strategy ddp with equal batches on all hosts"
 )
 
 
@@ -57,58 +62,61 @@ class ReplicaSwitch:
     Attributes:
         groups: FSDP's objects for the parameters that it reduces together, on the hybrid mesh.
         alone: the process group of only this process.
-        after_all_reduce: by the ``id`` of a group, a function that gets the result of FSDP's own all-reduce.
+        after_all_reduce: for a group, a function that gets the result of FSDP's own all-reduce.
     """
 
     are_apart = False
 
     def __init__(self, module: nn.Module, undo: ExitStack) -> None:
         self.alone = _OnlyThisProcess()
-        self.groups = [group for group in fsdp_groups_of(module) if hasattr(group.mesh_info, "replicate_process_group")]
-        self.after_all_reduce: dict[int, Hook] = {}
-        self._replicas = {id(group.mesh_info): group.mesh_info.replicate_process_group for group in self.groups}
+        self.groups = [group for group in fsdp_groups_of(module) if group.is_hybrid]
+        self.after_all_reduce: dict[FSDPGroup, Hook] = {}
+        self._replicas = {group: group.replicas for group in self.groups}
         undo.callback(self.keep_apart, False)
         for group in self.groups:
-            undo.enter_context(wrapped(group, "post_backward", partial(self._post_backward, group)))
+            undo.enter_context(group.around_reducing(partial(self._post_backward, group)))
 
     @property
     def mesh(self) -> Any:
-        return self.groups[0].mesh_info.mesh
+        return self.groups[0].mesh
 
-    def replicas_of(self, group: Any) -> dist.ProcessGroup:
+    def replicas_of(self, group: FSDPGroup) -> dist.ProcessGroup:
         """Returns the process group of FSDP's own all-reduce."""
-        return self._replicas[id(group.mesh_info)]
+        return self._replicas[group]
 
     def keep_apart(self, are_apart: bool = True) -> None:
         self.are_apart = are_apart
         for group in self.groups:
-            group.mesh_info.replicate_process_group = self.alone if are_apart else self.replicas_of(group)
+            group.replicas = self.alone if are_apart else self.replicas_of(group)
 
-    def _post_backward(self, group: Any, original: Callable[..., None], /, *arguments: Any) -> None:
+    def _post_backward(self, group: FSDPGroup, original: Callable[..., None], /, *arguments: Any) -> None:
         """Runs FSDP's reduction of a module, with a hook of ours before the program's own."""
+        if self.are_apart and group.has_own_all_reduce:
+            with ending_with_the_message():
+                raise UserError(OWN_ALL_REDUCE)
         ours = self._hook_for(group)
         if ours is None:
             original(*arguments)
             return
-        with replaced(group, "_all_reduce_hook", partial(_in_turn, ours, group._all_reduce_hook)):
+        with replaced(group, "all_reduce_hook", partial(_in_turn, ours, group.all_reduce_hook)):
             original(*arguments)
 
-    def _hook_for(self, group: Any) -> Hook | None:
+    def _hook_for(self, group: FSDPGroup) -> Hook | None:
         if not self.are_apart:
-            return self.after_all_reduce.get(id(group))
-        if group.gradient_divide_factor is None:
+            return self.after_all_reduce.get(group)
+        if group.divide_factor is None:
             return None
         return partial(_multiply_, self.replicas_of(group).size())
 
     def refuse_hooks(self) -> None:
         """Raises a UserError for a hook of the program that expects the mean of all replicas."""
         for group in self.groups:
-            if group._all_reduce_hook is not None:
+            if group.all_reduce_hook is not None:
                 raise UserError(SEES_ONE_HOST.format(hook="the hook that the program has given to FSDP's set_all_reduce_hook"))
-            for parameter in group.fsdp_params:
-                hooks = parameter.sharded_param._post_accumulate_grad_hooks or {}
+            for parameter in group.parameters:
+                hooks = parameter.sharded._post_accumulate_grad_hooks or {}
                 if not all(map(_is_ours, hooks.values())):
-                    name = parameter._param_fqn or parameter._module_info.param_name
+                    name = parameter.name
                     raise UserError(SEES_ONE_HOST.format(hook=f"the program's register_post_accumulate_grad_hook on {name}"))
 
 

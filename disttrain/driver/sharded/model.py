@@ -14,8 +14,8 @@ from disttrain.core.batching import in_batches
 from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import check_alike
+from disttrain.driver.inner_fsdp2 import fsdp_groups_of
 from disttrain.driver.sharded.autocast import free_autocast_copies
-from disttrain.driver.sharded.counting import fsdp_groups_of
 from disttrain.driver.sharded.division import OwnedSlice
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.worlds.same_start import sync_initial_state
@@ -154,10 +154,8 @@ def start_from_one_model(module: nn.Module, shard_group: ShardGroup) -> None:
 def refuse_other_parallelism(module: nn.Module) -> None:
     """Raises a UserError if a parameter's mesh has more processes than FSDP uses. A driver would take them for replicas."""
     for fsdp_group in fsdp_groups_of(module):
-        used_by_fsdp = getattr(fsdp_group.mesh_info, "shard_mesh_size", 1) * getattr(
-            fsdp_group.mesh_info, "replicate_mesh_size", 1
-        )
-        if any(each.sharded_param.device_mesh.size() > used_by_fsdp for each in fsdp_group.fsdp_params):
+        used_by_fsdp = fsdp_group.num_shards * fsdp_group.num_replicas
+        if any(each.sharded.device_mesh.size() > used_by_fsdp for each in fsdp_group.parameters):
             raise UserError(OTHER_PARALLELISM)
 
 

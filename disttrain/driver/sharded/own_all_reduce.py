@@ -1,12 +1,13 @@
 """The route of the strategy ``ddp`` on a hybrid mesh. It leaves the mean to FSDP's own all-reduce, and counts its bytes."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor, nn
 
 from disttrain.core.wrapping import replaced
+from disttrain.driver.inner_fsdp2 import FSDPGroup
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.proof import ReductionProof
@@ -77,14 +78,18 @@ class _CountedAllReduce:
 
     _start: Moment
 
-    def __init__(self, group: Any, world: World, switch: ReplicaSwitch, undo: ExitStack) -> None:
-        self._inner = group._reduce_scatter_comm
+    def __init__(self, group: FSDPGroup, world: World, switch: ReplicaSwitch, undo: ExitStack) -> None:
+        self._inner = group.reduce_scatter
         self._world = world
-        undo.enter_context(replaced(group, "_reduce_scatter_comm", self))
-        switch.after_all_reduce[id(group)] = self._after_all_reduce
+        undo.enter_context(replaced(group, "reduce_scatter", self))
+        undo.enter_context(group.around_reducing(self._post_backward))
+        switch.after_all_reduce[group] = self._after_all_reduce
+
+    def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
+        self._start = moment_on(self._world.device)  # for a replica of one process, where no reduce-scatter follows
+        original(*arguments)
 
     def allocate(self, size: Sequence[int], **options: Any) -> Tensor:
-        self._start = moment_on(self._world.device)  # for a replica of one process, where no reduce-scatter follows
         return self._inner.allocate(size, **options)
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:

@@ -1,18 +1,15 @@
 """Proves at the start of a run that our route gives the gradients that FSDP's own all-reduce would.
 
 A route takes the place of a collective whose meaning depends on the program's settings, and on torch's version. We may not know
-all of these. So in the first pass, this file notes how FSDP calls its function ``foreach_reduce`` for each sharded module, and
+all of these. So in the first pass, this file notes how FSDP calls its function for the reduction of each sharded module, and
 keeps a small sample of a real gradient. Before the first update, it calls that function twice more with the sample, on a stand-in
 for the parameter: once with FSDP's own all-reduce, and once as in the run, followed by the route's uncompressed mean.
 `../routes/proofs.py` makes the sample, and compares the results.
 """
 
-import copy
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from importlib import import_module
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -21,12 +18,11 @@ from torch import Tensor
 
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
-from disttrain.core.wrapping import replaced, wrapped
+from disttrain.driver.inner_fsdp2 import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
 from disttrain.driver.routes.proofs import difference_of, marked_sample, sample_of
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
 
-FSDP = "torch.distributed.fsdp._fully_shard"
 DIFFERS = (
     "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {module_name}: {what}. No weight "
     "has been changed. Remove what the program changes in FSDP's reduction, or use the strategy ddp, and please report "
@@ -39,12 +35,10 @@ UNKNOWN = (
 
 
 class _Call(NamedTuple):
-    """A call of ``foreach_reduce`` for a parameter ``group``, without its parameters, gradients and partial sums."""
+    """A ``reduction`` of an FSDP ``group``, without its gradients and partial sums."""
 
-    group: Any
-    function: Callable[..., Any]
-    arguments: list[Any]
-    options: dict[str, Any]
+    group: FSDPGroup
+    reduction: Reduction
     entries: Tensor
     """Some entries of its first gradient."""
     hook: Any
@@ -52,7 +46,8 @@ class _Call(NamedTuple):
 
     @property
     def settings(self) -> list[Any]:
-        return [each for each in (*self.arguments, *self.options.values()) if isinstance(each, int | float | torch.dtype)]
+        given = (*self.reduction.arguments, *self.reduction.options.values())
+        return [each for each in given if isinstance(each, int | float | torch.dtype)]
 
 
 class ReductionProof:
@@ -68,9 +63,9 @@ class ReductionProof:
         self._calls: dict[int, _Call] = {}  # by the number of the parameter group
         self._watching = undo.enter_context(ExitStack())
         for number, group in enumerate(switch.groups):
-            undo.enter_context(wrapped(group, "post_backward", partial(self._post_backward, number)))
+            undo.enter_context(group.around_reducing(partial(self._post_backward, number)))
         self._has_reduced = False
-        shards = [each.sharded_param for group in switch.groups for each in group.fsdp_params]
+        shards = [each.sharded for group in switch.groups for each in group.parameters]
         after_each_gradient([shard for shard in shards if shard.requires_grad], self._after_reduction, self._watching)
 
     def _after_reduction(self, _: Tensor) -> None:
@@ -80,22 +75,14 @@ class ReductionProof:
         if self.has_passed:  # this wrapper stays, because removing it would also remove those that came later
             original(*arguments)
             return
-        module: Any = import_module(f"{FSDP}._fsdp_param_group")
-        if not hasattr(module, "foreach_reduce"):
-            raise UserError(UNKNOWN.format(version=torch.__version__))
-        with replaced(module, "foreach_reduce", partial(self._note, number, module.foreach_reduce)):
+        with watching_reductions(partial(self._note, number)):
             original(*arguments)
 
-    def _note(
-        self, number: int, reduce: Callable[..., Any], /, parameters: Any, gradients: list[Tensor], *rest: Any, **options: Any
-    ) -> Any:
+    def _note(self, number: int, reduction: Reduction, gradients: list[Tensor]) -> None:
         group = self.switch.groups[number]
-        if number not in self._calls and self.switch.are_apart and group.all_reduce_grads:
-            entries = sample_of(gradients[0], self._shards)
-            own = partial(_without_state, group)
-            kept = {name: own(value) for name, value in options.items()}
-            self._calls[number] = _Call(group, reduce, list(map(own, rest)), kept, entries, group._all_reduce_hook)
-        return reduce(parameters, gradients, *rest, **options)
+        if number not in self._calls and self.switch.are_apart and group.all_reduces:
+            stateless = reduction.with_arguments(partial(_without_state, group))
+            self._calls[number] = _Call(group, stateless, sample_of(gradients[0], self._shards), group.all_reduce_hook)
 
     @property
     def _shards(self) -> int:
@@ -119,12 +106,11 @@ class ReductionProof:
             ours = self._reduced(call, sample, by_fsdp=False)
             average_(ours)
             theirs = self._reduced(call, sample if weight is None else sample * float(weight), by_fsdp=True)
-            rounding = max(
-                torch.finfo(dtype).eps for dtype in (sample.dtype, ours.dtype, call.group._reduce_dtype or sample.dtype)
-            )
+            dtypes = [sample.dtype, ours.dtype, *(each for each in call.settings if isinstance(each, torch.dtype))]
+            rounding = max(torch.finfo(dtype).eps for dtype in dtypes)
             what = self._first_of_all(difference_of(ours, theirs, rounding, self._shards))
             if what:
-                module_name = call.group._module_fqn or "the model"
+                module_name = call.group.name or "the model"
                 raise UserError(DIFFERS.format(module_name=module_name, what=what, version=torch.__version__))
         if calls:
             self.has_passed = True
@@ -178,32 +164,18 @@ class ReductionProof:
                 return self.switch.replicas_of(call.group)
             return None if by_fsdp and argument is call.hook else argument
 
-        parameter = _stand_in(call.group.fsdp_params[0], sample.shape[1])
-        options = {name: own(value) for name, value in call.options.items()}
-        in_flight = call.function([parameter], [sample.clone()], *map(own, call.arguments), **options)
-        call.group.device_handle.synchronize()  # FSDP works on streams of its own
+        parameter = call.reduction.parameters[0].stand_in(sample.shape[1])
+        in_flight = call.reduction.with_arguments(own).repeat(parameter, sample.clone())
+        call.group.synchronize()  # FSDP works on streams of its own
         del in_flight
         if by_fsdp:
             self._count(sample[0].nbytes)
-        reduced: Tensor = parameter.sharded_param.grad
+        reduced: Tensor = parameter.sharded.grad
         return reduced.flatten()
 
 
-def _without_state(group: Any, argument: Any) -> Any:
+def _without_state(group: FSDPGroup, argument: Any) -> Any:
     """Drops the partial sum of earlier passes, and takes torch's own reduce-scatter in place of one that may keep a state."""
-    if argument is group._reduce_scatter_comm:
-        return import_module(f"{FSDP}._fsdp_collectives").DefaultReduceScatter()
+    if argument is group.reduce_scatter:
+        return default_reduce_scatter()
     return None if isinstance(argument, Tensor) else argument
-
-
-def _stand_in(parameter: Any, entries: int) -> Any:
-    """Returns a copy of FSDP's object for a parameter, whose shard is one row of ``entries``, and whose gradient is plain."""
-    from torch.distributed.tensor import Shard
-
-    stand_in = copy.copy(parameter)
-    stand_in.fsdp_placement = Shard(0)
-    stand_in.sharded_size = torch.Size([1, entries])
-    stand_in.contiguous_sharded_stride = (entries, 1)
-    stand_in.sharded_param = SimpleNamespace(grad=None)
-    stand_in.to_sharded_dtensor = lambda gradient: gradient
-    return stand_in

@@ -30,6 +30,7 @@ from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.graph_capture import refuse_graph_capture
+from disttrain.driver.inner_fsdp2 import is_the_last_backward
 from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
 from disttrain.driver.routes.in_step import OWN_GRADIENT, StepRoute
@@ -47,6 +48,10 @@ SEVERAL_PASSES = (
     "last pass, call model.set_requires_gradient_sync(False) for the earlier ones"
 )
 NO_FORWARD = f"the loop calls only parts of the sharded model, so {OWN_GRADIENT}. To send them in backward, call the model"
+OUTSIDE_BACKWARD = (
+    "FSDP reduces gradients in finalize_backward(), and the strategy can average them only in a backward pass: remove "
+    "set_manual_backward_finalization, or use the strategy ddp"
+)
 REDUCED_AGAIN = (
     "FSDP has reduced {} again after it was sent: let one backward pass follow a step's forward passes, or set delay=1"
 )
@@ -229,6 +234,9 @@ class FSDPRoute(ShardsInTheStep):
         """Sends the gradients that are complete now, in an order that is the same on all hosts."""
         name = self._names[id(parameter)]
         self._has_unsent = True
+        if self._loop is None and torch._C._current_graph_task_id() < 0:
+            with ending_with_the_message():
+                raise UserError(OUTSIDE_BACKWARD)
         if not self._in_backward and self._loop is None:  # the loop has called only parts of the model
             self._begin_backward(self._roots[0])
         if not self._in_backward and not self._has_warned:
@@ -331,5 +339,4 @@ class FSDPRoute(ShardsInTheStep):
 
 
 def _is_the_last_pass(loop: TrainingLoop, root: Any) -> bool:
-    is_last_for_fsdp = root._get_fsdp_state()._state_ctx.is_last_backward  # see set_is_last_backward
-    return loop.completes and not loop.accumulates() and is_last_for_fsdp
+    return loop.completes and not loop.accumulates() and is_the_last_backward(root)

@@ -12,9 +12,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from disttrain.core.wrapping import wrapped
 from disttrain.driver.gain import BaselineTraffic
-from disttrain.driver.sharded.counting import fsdp_groups_of
+from disttrain.driver.inner_fsdp2 import FSDPGroup, fsdp_groups_of
 from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
 replacing_meshes: list[Any] = []
@@ -23,51 +22,45 @@ replacing_meshes: list[Any] = []
 
 def count_unattached_bytes(module: nn.Module, undo: ExitStack) -> BaselineTraffic | None:
     """Returns counters that grow until ``undo`` is closed; None if the module has no hybrid mesh."""
-    groups = [group for group in fsdp_groups_of(module) if hasattr(group.mesh_info, "replicate_process_group")]
+    groups = [group for group in fsdp_groups_of(module) if group.is_hybrid]
     if not groups:
         return None
     own = BaselineTraffic("FSDP2", is_estimate=True)
     for group in groups:
         if _was_over_all_processes(group):
-            undo.enter_context(wrapped(group, "unshard", partial(_gather, own, group)))
-        undo.enter_context(wrapped(group, "post_backward", partial(_reduce, own, group)))
+            undo.enter_context(group.around_gathering(partial(_gather, own, group)))
+        undo.enter_context(group.around_reducing(partial(_reduce, own, group)))
     return own
 
 
-def _was_over_all_processes(group: Any) -> bool:
-    return any(group.mesh_info.mesh is mesh for mesh in replacing_meshes)  # the program's own may be equal to one
+def _was_over_all_processes(group: FSDPGroup) -> bool:
+    return any(group.mesh is mesh for mesh in replacing_meshes)  # the program's own may be equal to one
 
 
-def _gather(own: BaselineTraffic, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    was_under_way = group._all_gather_result is not None
+def _gather(own: BaselineTraffic, group: FSDPGroup, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    was_under_way = group.is_gathering
     original(*args, **kwargs)
-    if not was_under_way and group._all_gather_result is not None:
-        weights = [each.sharded_param for each in group.fsdp_params]
-        whole_bytes = sum(each.numel() * (group.mp_policy.param_dtype or each.dtype).itemsize for each in weights)
-        own.num_bytes += all_to_all_wire_bytes(whole_bytes, group.mesh_info.mesh.size())
+    if not was_under_way and group.is_gathering:
+        whole_bytes = sum(each.sharded.numel() * each.gathered_dtype.itemsize for each in group.parameters)
+        own.num_bytes += all_to_all_wire_bytes(whole_bytes, group.mesh.size())
 
 
-def _reduce(own: BaselineTraffic, group: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    if group.reduce_grads:
+def _reduce(own: BaselineTraffic, group: FSDPGroup, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    if group.reduces:
         _count_a_reduction(own, group)
     original(*args, **kwargs)
 
 
-def _count_a_reduction(own: BaselineTraffic, group: Any) -> None:
-    mesh = group.mesh_info.mesh
-    policy = group.mp_policy
-    weights = [each.sharded_param for each in group.fsdp_params if _has_a_gradient(each)]
-    gradient_bytes = sum(each.numel() * (policy.reduce_dtype or policy.param_dtype or each.dtype).itemsize for each in weights)
+def _count_a_reduction(own: BaselineTraffic, group: FSDPGroup) -> None:
+    mesh = group.mesh
+    reduced = [each for each in group.parameters if each.has_a_gradient]
+    entries = sum(each.sharded.numel() for each in reduced)
+    gradient_bytes = entries * max((each.reduced_dtype.itemsize for each in reduced), default=0)
     if _was_over_all_processes(group):
         by_nccl = mesh.device_type == "cuda" and "nccl" in dist.get_backend_config()
         scatter_bytes = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
         own.num_bytes += scatter_bytes(gradient_bytes, mesh.size())
-    elif group.all_reduce_grads:
+    elif group.all_reduces:
         own.num_bytes += all_reduce_wire_bytes(gradient_bytes, mesh.size(0))
-    if group.all_reduce_grads:
-        own.cast_bytes += all_reduce_wire_bytes(2 * sum(each.numel() for each in weights), mesh.size(0))
-
-
-def _has_a_gradient(parameter: Any) -> bool:
-    gathered = getattr(parameter, "_unsharded_param", None)
-    return gathered is not None and (gathered.grad is not None or parameter.unsharded_accumulated_grad is not None)
+    if group.all_reduces:
+        own.cast_bytes += all_reduce_wire_bytes(2 * entries, mesh.size(0))

@@ -27,6 +27,7 @@ from disttrain.core.parameters import exchange_device
 from disttrain.core.random import seed_of
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.inner_ddp import ignored_by
 from disttrain.driver.model_state.copies import merge_average
 from disttrain.elastic_runs.driver.account import ElasticAccount, account_for, elastic_of, member_of
 from disttrain.elastic_runs.driver.member import ElasticMember, SiteDiverged, TooLate
@@ -153,7 +154,7 @@ class AttachedSite:
         """Unwraps the model and the optimizer, and starts the strategy. A Trainer passes the world of its ``processes``."""
         model, module, optimizers, request = unwrap(model, optimizer, request)
         if isinstance(model, DistributedDataParallel):  # it may have skipped its broadcast, and a run syncs only trained weights
-            sync_initial_state(module, processes or connect(model), model.parameters_to_ignore)
+            sync_initial_state(module, processes or connect(model), ignored_by(model))
         elif not fsdp_modules_of(module) and dist.is_initialized() and dist.get_world_size() > 1:
             raise UserError("the processes of a site average their gradients themselves: put the model into torch's DDP")
         return self.attach(module, optimizers, request)

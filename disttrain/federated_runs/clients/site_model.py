@@ -28,6 +28,7 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.modules import training_mode
 from disttrain.core.parameters import check_alike
+from disttrain.driver.inner_ddp import check_ddp
 from disttrain.federated.model_layout import PERSONAL, STATISTICS, TensorEntry, views_of
 from disttrain.federated.vector_optimizer import VectorOptimizer
 from disttrain.federated_runs.clients.site_data import PIECE, SiteData
@@ -90,6 +91,7 @@ class SiteModel:
         self._ddp: DistributedDataParallel | None = None
         if self.group.size > 1 and not self._is_sharded:
             self._ddp = DistributedDataParallel(_WithItsLoss(module))
+            check_ddp(self._ddp)
             self._ddp.broadcast_buffers = False  # each process keeps running statistics of its own, for their mean
         elif self.group.size > 1:
             for buffer in module.buffers():  # as DDP does when it is built

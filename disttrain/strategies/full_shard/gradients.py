@@ -125,11 +125,11 @@ class GradientBucket:
     # --- sums that wait for the step's last pass -----------------------------------------------------------------------
 
     def defer(self, others: Tensor, names: Sequence[str]) -> None:
-        """Adds to the sums that wait. ``others`` has only the shards with these ``names``."""
+        """Adds to the sums that wait. ``others`` has only the shards with these ``names``, in their order."""
         if self._deferred is None:
             self._deferred = others.new_zeros(len(others), self._numel, dtype=self._mean.dtype)
         self._deferred_names.update(names)
-        if len(names) == len(self.shards):
+        if list(names) == list(self._columns):
             self._deferred += others
             return
         targets = [self._deferred[:, self._columns[name]] for name in names]

@@ -22,10 +22,10 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
-from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
 from disttrain.driver.gain import BaselineTraffic
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import (
@@ -153,7 +153,7 @@ class Averaging(Guest):
         if not self._replaces_the_exchange or num_workers == 1:
             self._leave_alone("the model keeps torch's own exchange" if num_workers > 1 else "one process: it has no strategy")
             return own
-        name = own_hook_of(ddp) if own is None else getattr(own.call, "__name__", type(own.call).__name__)
+        name = InnerDDP(ddp).own_hook if own is None else getattr(own.call, "__name__", type(own.call).__name__)
         if name and (own is None or not only_averages(own)):
             raise UserError(f"the program gives its DDP the communication hook {name}, and torch allows only one: remove it")
         if name:
@@ -256,8 +256,8 @@ class Averaging(Guest):
         account = self._models.get(model)
         if account is None:  # a block of a sharded model, or a model without a strategy
             return
-        is_in_join = isinstance(model, DistributedDataParallel) and model._join_config.enable
-        if is_in_join and not model._divide_by_initial_world_size:
+        is_in_join = isinstance(model, DistributedDataParallel) and InnerDDP(model).is_in_join
+        if is_in_join and not InnerDDP(model).join_divides_by_all:
             raise UserError("under a strategy, join() divides by the number of all workers: remove divide_by_initial_world_size")
         account.count_stalls()
         self._steps.end_step()

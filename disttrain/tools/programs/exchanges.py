@@ -25,6 +25,8 @@ from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrap
 from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import route_for_a_full_shard
+from disttrain.driver.inner_ddp import broadcasting_buffers_inside
+from disttrain.driver.inner_fsdp2 import calling_collectives_through
 from disttrain.driver.sharded import unused
 from disttrain.integrations.comm_hook import CommHookState, LossScale, comm_hook, follow_the_scale
 from disttrain.strategies.every_step import InGroupsConfig
@@ -100,14 +102,7 @@ class SwitchableDDP(Switchable):
 
     def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
         undo.enter_context(replaced(self, "_pause", pause))
-        # In a broadcast of buffers, a worker that waits would seem to compute. A copy of the model must not get this wrapper.
-        broadcast = DistributedDataParallel._sync_buffers
-
-        def sync_buffers(ddp: DistributedDataParallel) -> None:
-            with pause():
-                broadcast(ddp)  # type: ignore[no-untyped-call]
-
-        undo.enter_context(replaced(DistributedDataParallel, "_sync_buffers", sync_buffers))
+        undo.enter_context(broadcasting_buffers_inside(pause))  # a worker that waits in it would seem to compute
 
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         if repr(config) not in self._states:
@@ -132,10 +127,10 @@ class SwitchableFSDP(Switchable):
 
     def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
         """Also pauses for the all-gathers of other sharded models, such as a frozen reference."""
-        from torch.distributed.fsdp._fully_shard import _fsdp_collectives
-
-        for module in (_fsdp_collectives, unused):  # a strategy's turn leaves the second one's small all-reduce in every pass
-            undo.enter_context(replaced(module, "dist", _UntimedCollectives(vars(module)["dist"], pause)))
+        untimed = partial(_UntimedCollectives, pause=pause)
+        undo.enter_context(calling_collectives_through(untimed))
+        # A strategy's turn leaves the small all-reduce of this module in every pass.
+        undo.enter_context(replaced(unused, "dist", untimed(vars(unused)["dist"])))
 
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         reshard(self.module)

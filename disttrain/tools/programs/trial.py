@@ -27,9 +27,9 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import WithoutRepeats, logger
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook, wrap
-from disttrain.driver.ddp.switches import own_hook_of
 from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.handshake import introduce
+from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.tools.programs.averaging import only_averages
@@ -90,7 +90,7 @@ class ProgramTrial(Guest):
     def serve_whole(self, ddp: DistributedDataParallel, own: OwnHook | None) -> OwnHook:
         model = self._models[ddp]
         assert isinstance(model, SwitchableDDP)
-        if own_hook_of(ddp) or (own is not None and not only_averages(own)):
+        if InnerDDP(ddp).own_hook or (own is not None and not only_averages(own)):
             raise UserError("the program gives its DDP a communication hook that a trial cannot switch off: remove it")
         if own is not None:
             model.hook = own

@@ -20,6 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
+from disttrain.driver.inner_ddp import InnerDDP, call_before_every_forward, check_ddp
+from disttrain.driver.inner_fsdp2 import check_fsdp
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import comm_hook
 from disttrain.tools.programs.presence import refuse_other_tasks
@@ -102,6 +104,7 @@ class ModelWatch:
             return
         self._wait_for(ddp)
         original(ddp, *args, **kwargs)
+        check_ddp(ddp)
         ranks = dist.get_process_group_ranks(ddp.process_group)
         refuse_other_tasks(self._guest.task, ranks, have_met=kwargs.get("init_sync", True))
         self._guest.meet(ddp)
@@ -110,20 +113,22 @@ class ModelWatch:
         """Notices a DDP that is unpickled or copied. Torch does not call its constructor then, and gives it no hook."""
         original(ddp, state)
         if not self.is_in_a_trainer:
+            check_ddp(ddp)
             self._wait_for(ddp)
             self._copies.add(ddp)
 
     def save_ddp(self, original: Callable[..., dict[str, Any]], ddp: DistributedDataParallel) -> dict[str, Any]:
         """Leaves our hooks out of a DDP that is pickled whole, so that its file can be loaded without disttrain."""
         state = {name: value for name, value in original(ddp).items() if not isinstance(value, UncopiedHook)}
-        state["_comm_hooks"] = [(hook, its_state) for hook, its_state in state["_comm_hooks"] if not _is_ours(hook)]
+        state |= InnerDDP(ddp).state_without(_is_ours)
         hooks = state["_forward_pre_hooks"]
         state["_forward_pre_hooks"] = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_ours(hook))
         return state
 
     def _wait_for(self, ddp: DistributedDataParallel) -> None:
         if not self._sees_ddps_forward:
-            self._wrap_ddps_forward()
+            call_before_every_forward(self._before_ddps_forward)
+            self._sees_ddps_forward = True
         self._waiting.add(ddp)
 
     def register_comm_hook(self, original: Callable[..., None], ddp: DistributedDataParallel, state: Any, hook: Any) -> None:
@@ -132,18 +137,6 @@ class ModelWatch:
             original(ddp, state, hook)
         else:
             self._own_hooks[ddp] = OwnHook(state, hook)
-
-    def _wrap_ddps_forward(self) -> None:
-        """A module's hook would miss a program that calls ``model.forward``."""
-        original: Callable[..., Any] = DistributedDataParallel._pre_forward
-        self._sees_ddps_forward = True
-
-        @wraps(original)
-        def pre_forward(ddp: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
-            self._before_ddps_forward(ddp)
-            return original(ddp, *args, **kwargs)
-
-        DistributedDataParallel._pre_forward = uncompiled(pre_forward)  # type: ignore[method-assign]
 
     def _before_ddps_forward(self, ddp: DistributedDataParallel) -> None:
         if not is_a_training_pass():
@@ -177,6 +170,7 @@ class ModelWatch:
             refuse_other_tasks(self._guest.task)
         result = original(module, **options)
         for each in module if isinstance(module, list) else [module]:
+            check_fsdp(each)
             self._sharded.add(each)
             self._waiting.add(each)
             self._guest.meet_sharded(each)

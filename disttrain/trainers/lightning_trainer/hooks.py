@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.wrapping import wrapped
+from disttrain.driver.inner_ddp import IGNORED
 from disttrain.driver.model_function import tokenizer_metadata
 from disttrain.integrations.attach import begin
 from disttrain.integrations.beginning import connect
@@ -36,9 +37,6 @@ from disttrain.worlds.same_start import sync_initial_state
 
 if TYPE_CHECKING:
     from disttrain.elastic_runs.sites.site import AttachedSite
-
-IGNORED = "_ddp_params_and_buffers_to_ignore"
-"""The attribute of a module that names the tensors which DDP and Lightning do not broadcast."""
 
 
 class LightningHooks:

@@ -27,6 +27,7 @@ _ALWAYS = [
     ("torch.nn.parallel.distributed", "DistributedDataParallel.__getstate__", "save_ddp"),
     ("torch.nn.parallel.distributed", "DistributedDataParallel.register_comm_hook", "register_comm_hook"),
     ("torch.distributed.fsdp._fully_shard._fully_shard", "fully_shard", "fully_shard"),
+    ("torch.distributed.fsdp", "fully_shard", "fully_shard"),  # in case a later torch moves the private module
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel.__init__", "refuse_sharding"),
     ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
     ("deepspeed.runtime.engine", "DeepSpeedEngine.__init__", "build_engine"),
@@ -51,6 +52,7 @@ class _WrappingFinder:
         self._wrapped = WRAPPED[verb]
         self._modules = {module for module, _, _ in self._wrapped}
         self._instructions = instructions
+        self._wrappers: list[Any] = []
 
     def find_spec(self, name: str, path: "Sequence[str] | None", target: "ModuleType | None" = None) -> "ModuleSpec | None":
         spec = PathFinder.find_spec(name, path, target) if name in self._modules else None
@@ -72,7 +74,7 @@ class _WrappingFinder:
         class_name, _, name = function.rpartition(".")
         owner = getattr(module, class_name, None) if class_name else module
         original = getattr(owner, name, None)
-        if original is None:
+        if original is None or original in self._wrappers:
             return
 
         @wraps(original)
@@ -81,6 +83,7 @@ class _WrappingFinder:
                 return original(*args, **kwargs)
             return _in_program().call(self._instructions, wrapper, original, *args, **kwargs)
 
+        self._wrappers.append(call)
         setattr(owner, name, call)
 
 
