@@ -126,7 +126,7 @@ def _shard(module: nn.Module, case: Case) -> None:
         mesh = init_device_mesh("cuda", (case.num_shards,))
     else:
         mesh = init_device_mesh("cuda", (case.hosts, case.gpus), mesh_dim_names=("replicate", "shard"))
-    precision = MixedPrecisionPolicy(param_dtype=torch.bfloat16)  # gradients are then reduced in bf16 too
+    precision = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
     after_forward = case.gpus if case.strategy == TORCH_IN_HOSTS else None
     for block in module.layers.children():
         fully_shard(block, mesh=mesh, mp_policy=precision, reshard_after_forward=after_forward)

@@ -2,7 +2,7 @@
 
 As in ``ProcessGroupNCCL``, a blocking collective runs on the caller's stream, and any other on the group's own stream. The
 collectives of one group run in order. nccl connects a group's *communicator* at its first message from a GPU, or at once if the
-group is made with a ``device_id``.
+group is made with a ``device_id``. The model is the same under every torch, although from 2.15 on nccl always connects at once.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -313,6 +313,13 @@ class Group(dist.ProcessGroup):
         return self.swap([], [(peer, tensors[0])], lone_peer=peer)
 
 
+class _GroupOfNCCL2(Group):
+    """Takes the place of nccl from torch 2.15 on, which is also given its device."""
+
+    def __init__(self, store: Any, rank: int, size: int, options: Any, device: torch.device | None = None) -> None:
+        super().__init__(store, rank, size, options)
+
+
 def _bytes_by_peer(tensors: Sequence[tuple[int, Tensor]]) -> dict[int, int]:
     sizes = dict.fromkeys((peer for peer, _ in tensors), 0)
     for peer, tensor in tensors:
@@ -360,5 +367,7 @@ def install(cluster: Cluster) -> None:
     Group.cluster = cluster
     distributed_c10d._new_process_group_helper = _new_process_group
     distributed_c10d.ProcessGroupGloo = distributed_c10d.ProcessGroupNCCL = Group
+    distributed_c10d.ProcessGroupNCCL2 = _GroupOfNCCL2
+    distributed_c10d._maybe_attach_flight_recorder = lambda *_: None  # it needs a backend in C++
     distributed_c10d.is_nccl_available = dist.is_nccl_available = lambda: True
     distributed_c10d.batch_isend_irecv = dist.batch_isend_irecv = _batch_isend_irecv
