@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from disttrain.core.errors import ending_with_the_message
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
@@ -17,6 +17,11 @@ from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.inner_fsdp2 import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
+
+DIVIDES_DIFFERENTLY = (
+    "FSDP divides this pass's gradients in another way than those of the step's earlier passes, whose sums for the other hosts "
+    "still wait: call set_gradient_divide_factor before a step's first pass, and give a MixedPrecisionPolicy its reduce_dtype"
+)
 
 
 class ReduceScatter:
@@ -45,6 +50,7 @@ class ReduceScatter:
         self._baseline = baseline
         self._present: list[str] = []  # the parameters in FSDP's next buffer, in its order
         self._deferred: set[str] = set()  # those whose sums wait
+        self._later_division: object = None  # that of the last pass
         self._first_dtype: torch.dtype | None = None
         undo.enter_context(replaced(fsdp_group, "reduce_scatter", self))
         undo.enter_context(fsdp_group.around_reducing(self._post_backward))
@@ -87,6 +93,7 @@ class ReduceScatter:
         factor = fsdp.factor_of(op, group.size())
         with ending_with_the_message():
             self._prove(input_tensor, group, op, factor)
+            self._check_the_later_division(input_tensor, op)
         defers = self._defers(self._fsdp_group)
         self._count(input_tensor, group, defers)
         present = set(self._present)
@@ -97,6 +104,14 @@ class ReduceScatter:
         bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
         exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
         self._deferred = self._deferred | present if defers else set()
+
+    def _check_the_later_division(self, buffer: Tensor, op: Any) -> None:
+        """FSDP divides after a plain sum. Sums that wait get the last pass's division, so that must be their own too."""
+        is_divided_in_two_halves = buffer.dtype not in (torch.float32, torch.bfloat16)  # one before the sum, against overflows
+        division = (self._fsdp_group.divide_factor, is_divided_in_two_halves) if op == dist.ReduceOp.SUM else None
+        if self._deferred and division != self._later_division:
+            raise UserError(DIVIDES_DIFFERENTLY)
+        self._later_division = division
 
     def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
         exchange = self._exchange
