@@ -38,10 +38,17 @@ test-slow-deepspeed:
 	$(MAKE) test-deepspeed DEEPSPEED=$(NEWEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
 
 # Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
-test-newest:
-	test -x .venv-newest/bin/python || $(PYTHON) -m venv .venv-newest
-	.venv-newest/bin/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
-	.venv-newest/bin/pytest $(IN_PARALLEL)
+# The newest torch also runs DeepSpeed, and the Triton that it brings. Each part runs even if an earlier one has failed.
+NEWEST_BIN := .venv-newest/bin
+test-newest: .venv-deepspeed/$(NEWEST_DEEPSPEED)/ready
+	test -x $(NEWEST_BIN)/python || $(PYTHON) -m venv .venv-newest
+	$(NEWEST_BIN)/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
+	$(NEWEST_BIN)/python tests/newest.py
+	status=0; \
+	$(NEWEST_BIN)/pytest $(IN_PARALLEL) || status=1; \
+	TRITON_INTERPRET=1 $(NEWEST_BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py || status=1; \
+	PYTHONPATH=$(CURDIR)/$(<D) $(NEWEST_BIN)/pytest --numprocesses 2 tests/zero/with_deepspeed/test_*.py || status=1; \
+	exit $$status
 
 test-oldest:
 	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest

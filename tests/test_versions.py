@@ -1,0 +1,65 @@
+"""The versions that messages call tested are those that the tests run and the manual names."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from packaging.version import Version
+
+from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
+from disttrain.zero import support
+from tests import newest
+from tests.floors import floors
+
+ROOT = Path(__file__).parents[1]
+
+
+def text_of(name):
+    return " ".join((ROOT / name).read_text().split())
+
+
+def is_tested(version):
+    return Version(OLDEST_TORCH).release <= Version(version).release[:2] <= Version(NEWEST_TORCH).release
+
+
+def test_the_oldest_torch_is_the_floor_and_the_manual_names_all_tested_versions():
+    pinned = re.search(r"torch==(\d+\.\d+)", text_of("constraints.txt"))[1]
+    assert floors()["torch"] == OLDEST_TORCH
+    assert is_tested(pinned)
+    manual = text_of("docs/install.md")
+    assert f"needs torch {OLDEST_TORCH} or newer" in manual
+    assert f"tested with torch {OLDEST_TORCH} to {NEWEST_TORCH}. CI tests only torch {pinned};" in manual
+
+
+def test_the_torch_that_runs_the_tests_is_among_the_tested():
+    assert is_tested(torch.__version__), "once all other tests pass, raise NEWEST_TORCH in core/torch_versions.py"
+
+
+def test_the_manual_names_the_tested_versions_of_deepspeed():
+    assert f"tested with DeepSpeed {support.OLDEST} and {support.NEWEST}," in text_of("docs/deepspeed.md")
+
+
+def checked(monkeypatch, offered, settings=""):
+    answers = {"index": f"torch ({offered})\nAvailable versions: {offered}, 2.8.0+cpu, 2.8.0\n", "config": settings}
+    monkeypatch.setattr(newest, "pip", lambda command, *_: answers[command])
+    newest.main()
+
+
+def test_the_newest_torch_passes_whatever_its_build(monkeypatch, capsys):
+    checked(monkeypatch, f"{Version(torch.__version__).public}+other")
+    assert "is the newest" in capsys.readouterr().out
+
+
+def test_an_older_torch_fails_with_the_constraint_that_caps_it(monkeypatch, tmp_path):
+    path = tmp_path / "caps.txt"
+    path.write_text("# caps\n--pre\ntorchvision<=0.29\ntorch<=98  # for now\n")
+    with pytest.raises(SystemExit, match=r"its index offers 99\.0:\n- \S+caps.txt has the constraint torch<=98 .* global\.const"):
+        checked(monkeypatch, "99.0", f"global.cert='a'\nglobal.constraint='{path}'\n")
+
+
+def test_a_package_that_holds_torch_back_is_named():
+    requirements = {"vision 1": ["torch==2.14.1"], "other 2": ["torch>=2", "torch<2; extra == 'old'", "torchao<1"]}
+    assert [each.partition(":")[0] for each in newest.causes(Version("2.16"), "", requirements)] == [
+        "vision 1 requires torch==2.14.1"
+    ]
