@@ -5,7 +5,9 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from tests.driver.loops import all_equal, attached, begun, flat, results_of, slow_after, small_model, train
+from disttrain.core.errors import UserError
+from tests.driver.loops import all_equal, attached, begun, flat, loss, results_of, slow_after, small_model, train
+from tests.newer_torch import needs_torch
 
 CASES = {"thin_link": {}, "dpsgd": {}, "diloco": {"warmup_steps": 2}, "ddp": {}, "compressed": {}}
 
@@ -23,6 +25,41 @@ results = results_of(2)
 @pytest.mark.parametrize("name", slow_after(1, CASES))
 def test_a_static_graph_changes_nothing(results, name):
     assert all_equal(results(trained, name, True) + results(trained, name, False))
+
+
+def trained_with(name, is_manual=False, **ddp_options):
+    model, optimizer, exchange = begun(name, bucket_cap_mb=1e-4, **ddp_options)
+    if is_manual:
+        model.require_manual_backward_finalization = True
+    for step in range(6):
+        loss(model, step).backward()
+        if is_manual:
+            model.finalize_backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return flat(exchange.finish())
+
+
+def with_and_without_lazy_buckets():
+    for name in ("ddp", "quantized", "compressed", "thin_link"):
+        assert torch.equal(trained_with(name, lazy_bucket_allocation=True), trained_with(name)), name
+
+
+@needs_torch("2.16", "lazy_bucket_allocation")
+def test_lazy_buckets_change_nothing(results):
+    results(with_and_without_lazy_buckets)
+
+
+def finalized_by_the_loop():
+    for name in ("ddp", "quantized", "compressed"):
+        assert torch.equal(trained_with(name, is_manual=True), trained_with(name)), name
+    with pytest.raises(UserError, match="remove that call and require_manual_backward_finalization"):
+        trained_with("thin_link", is_manual=True)
+
+
+@needs_torch("2.15", "finalize_backward")
+def test_a_loop_may_finalize_backward_itself_if_gradients_are_exchanged(results):
+    results(finalized_by_the_loop)
 
 
 def with_buffers_of_its_own():

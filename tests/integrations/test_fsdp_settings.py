@@ -24,6 +24,7 @@ from disttrain.worlds.world import World
 from tests.driver.loops import logged
 from tests.integrations.fixed_sites import weights_of
 from tests.integrations.sharded_loops import WIDTH, Model
+from tests.newer_torch import by_uneven_columns, needs_torch, with_wide_gradients
 from tests.optim.sharded_modules import mesh_of
 
 EXACT = {"strategy": "compressed", "compressor": {"name": "identity"}, "feedback": {"name": "none"}}
@@ -231,7 +232,8 @@ def an_unknown_setting():
     reduce = _fsdp_param_group.foreach_reduce
 
     def by_the_replicas(parameters, gradients, *rest, **options):
-        return reduce(parameters, [gradient * rest[7].size() for gradient in gradients], *rest, **options)
+        _, replicas = (each for each in rest if isinstance(each, torch.distributed.ProcessGroup))
+        return reduce(parameters, [gradient * replicas.size() for gradient in gradients], *rest, **options)
 
     return patch.object(_fsdp_param_group, "foreach_reduce", by_the_replicas)
 
@@ -320,3 +322,84 @@ def test_rounding_in_a_ring_of_any_size_is_no_difference_and_one_missing_host_is
     rounding = torch.finfo(dtype).eps
     assert proofs.difference_of(exact, ring / hosts, rounding, shards) == ""
     assert proofs.difference_of(of_hosts[:-1].float().mean(0), ring / hosts, rounding, shards).endswith(f"host {hosts - 1}")
+
+
+def on_hosts_of_one_process(world):
+    expected = Program(world, hosts=2).train()
+    assert torch.equal(Program(world, "attach", settings={"strategy": "ddp"}, hosts=2).train(), expected)
+
+
+def test_under_ddp_a_host_may_have_one_process_so_that_fsdp_never_scatters(workers):
+    workers(2, on_hosts_of_one_process)
+
+
+class OwnAllReduce:
+    """Ignores the group that FSDP gives it, as one with its own memory may."""
+
+    def __init__(self, group):
+        self.group = group
+
+    def __call__(self, tensor, group, op, async_op=False):
+        torch.distributed.all_reduce(tensor, op, self.group)
+
+
+def with_an_own_all_reduce(world):
+    def set_up(block, number):
+        block.set_custom_all_reduce(OwnAllReduce(next(block.parameters()).device_mesh.get_group(0)))
+
+    expected = Program(world, set_up=set_up).train()
+    assert torch.equal(Program(world, "attach", set_up, {"strategy": "ddp"}).train(), expected)
+    for door, settings in [("command", EXACT), ("attach", EXACT), ("attach", {"strategy": "local_sgd", "period": 2})]:
+        with pytest.raises(UserError, match="remove that call of set_custom_all_reduce"):
+            Program(world, door, set_up, settings).train()
+
+
+@needs_torch("2.16", "set_custom_all_reduce")
+def test_an_own_all_reduce_works_under_ddp_and_is_refused_where_a_strategy_replaces_it(workers):
+    workers(4, with_an_own_all_reduce)
+
+
+class FinalizingProgram(Program):
+    def backward(self, step, scale=1.0):
+        self.model.set_manual_backward_finalization(True)
+        super().backward(step, scale)
+        self.model.finalize_backward()
+
+
+def finalized_by_the_loop(world):
+    expected = FinalizingProgram(world).train()
+    for settings in (EXACT, {"strategy": "ddp"}):
+        assert (FinalizingProgram(world, "attach", settings=settings).train() - expected).norm() <= 1e-4 * expected.norm()
+    with pytest.raises(UserError, match="remove set_manual_backward_finalization"):
+        FinalizingProgram(world, "command").train()
+
+
+@needs_torch("2.15", "finalize_backward")
+def test_a_reduction_after_backward_is_exchanged_in_the_step_or_refused(workers):
+    workers(4, finalized_by_the_loop)
+
+
+WAYS = [
+    ("command", EXACT),
+    ("attach", EXACT),
+    ("attach", EXACT | {"delay": 1}),
+    ("attach", {"strategy": "ddp"}),
+    ("attach", {"strategy": "local_sgd", "period": 1}),
+]
+
+
+def with_settings_of_parameters(world, shard):
+    with patch(f"{__name__}.fully_shard", shard):
+        expected = Program(world).train()
+        for door, settings in WAYS:
+            assert (Program(world, door, settings=settings).train() - expected).norm() <= 1e-4 * expected.norm(), settings
+
+
+@needs_torch("2.15", "a grad_dtype for sharded parameters")
+def test_a_gradient_may_have_another_dtype_than_its_parameter(workers):
+    workers(4, with_settings_of_parameters, with_wide_gradients)
+
+
+@needs_torch("2.16", "uneven shards of other axes than the first")
+def test_shards_of_columns_may_be_uneven(workers):
+    workers(4, with_settings_of_parameters, by_uneven_columns)

@@ -34,6 +34,8 @@ def built(habit, mesh=None):
     model = network()
     if "fsdp" in habit:
         policy = fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32) if "bf16" in habit else fsdp.MixedPrecisionPolicy()
+        if "default reduction" in habit:  # its dtype depends on torch's version
+            policy = fsdp.MixedPrecisionPolicy(torch.bfloat16)
         mesh = hybrid_mesh(CPU, 1) if "hybrid" in habit else mesh
         for each in (*model[:2], model):
             fsdp.fully_shard(each, mesh=mesh, mp_policy=policy)
@@ -95,6 +97,7 @@ def in_bytes(text):
         ("fsdp", "FSDP2's estimated"),
         ("fsdp, bf16, two passes", "FSDP2's estimated"),
         ("fsdp, hybrid, two passes", "FSDP2's estimated"),
+        ("fsdp, hybrid, default reduction", "FSDP2's estimated"),
     ],
 )
 def test_both_figures_are_those_of_the_kernel(launched, habit, baseline):
