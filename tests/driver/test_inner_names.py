@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import reduce
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -18,6 +19,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
 from disttrain.driver import inner_ddp, inner_fsdp2
 from disttrain.driver.inner_ddp import InnerDDP
+from disttrain.tools.attaching.startup import sitecustomize
 from tests.driver.loops import small_model
 from tests.launch.launchers import ROOT, finished, write_config
 from tests.optim.sharded_modules import mesh_of
@@ -118,6 +120,20 @@ def test_no_other_file_uses_a_private_name_of_ddp_or_fsdp():
         if path.name not in allowed and (name in private or "fsdp._" in name or "._composable" in name)
     ]
     assert not found
+
+
+def test_the_commands_wrap_fully_shard_once_wherever_torch_keeps_it():
+    def fully_shard():
+        pass
+
+    finder = sitecustomize._WrappingFinder("attach", "")
+    private = SimpleNamespace(fully_shard=fully_shard)
+    finder._wrap(private, "fully_shard", "fully_shard")
+    for imported in (private.fully_shard, fully_shard):  # from the private module that we know, or from another
+        public = SimpleNamespace(fully_shard=imported)
+        finder._wrap(public, "fully_shard", "fully_shard")
+        assert public.fully_shard.__wrapped__ is fully_shard
+    assert "torch.distributed.fsdp" in finder._modules
 
 
 CHANGED_TORCH = """

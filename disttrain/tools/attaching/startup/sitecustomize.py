@@ -52,7 +52,7 @@ class _WrappingFinder:
         self._wrapped = WRAPPED[verb]
         self._modules = {module for module, _, _ in self._wrapped}
         self._instructions = instructions
-        self._wrappers: list[Any] = []
+        self._wrappers = []  # type: list[Any]
 
     def find_spec(self, name: str, path: "Sequence[str] | None", target: "ModuleType | None" = None) -> "ModuleSpec | None":
         spec = PathFinder.find_spec(name, path, target) if name in self._modules else None
