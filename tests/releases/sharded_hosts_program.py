@@ -39,7 +39,7 @@ def train(steps):
 def states_of_shard_owners():
     pieces, shapes = exchange.attached.pieces(), {name: parameter.shape for name, parameter in model.named_parameters()}
     for name in [name for name in pieces if name.startswith("server_error")]:
-        parts = exchange.strategy.config.compressor.parts(shapes[name.split()[2]], HOSTS)
+        parts = exchange.attached.strategy.config.compressor.parts(shapes[name.split()[2]], HOSTS)
         by_server = torch.zeros(1, HOSTS, parts.numel)
         by_server[:, rank // 2] = pieces.pop(name)
         pieces[name.replace("server_error", "server_error_spread")] = parts.join(by_server)
@@ -54,7 +54,7 @@ else:
     weights, state = torch.load(f"state_{rank}.pt", weights_only=True)
     torch._foreach_copy_(shards, weights)
     exchange.load_state_dict(state)
-    pieces = exchange.attached.pieces()
+    pieces = exchange.attached.weights.parameter_states()
 pieces = {name: piece.clone() for name, piece in pieces.items()}
 train(range(STOP, STEPS))
 exchange.finish()
