@@ -20,6 +20,7 @@ from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
 from disttrain.driver import inner_ddp, inner_fsdp2
 from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.tools.attaching.startup import sitecustomize
+from disttrain.worlds.process.key_value_stores import serve_store
 from tests.driver.loops import small_model
 from tests.launch.launchers import ROOT, finished, write_config
 from tests.optim.sharded_modules import mesh_of
@@ -169,12 +170,12 @@ if door == "comm_hook":
     disttrain.CommHookState(model)
 """
 TWO_WORKERS = """
-import os, socket, subprocess, sys
-with socket.create_server(("127.0.0.1", 0)) as server:
-    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1]), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
+import os, subprocess, sys
+common = {"MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_USE_AGENT_STORE": "True", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
+common["MASTER_PORT"] = os.environ["PORT_OF_THE_STORE"]
 ranks = [{"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
 workers = [subprocess.Popen([sys.executable, *sys.argv[1:]], env=os.environ | common | rank) for rank in ranks]
-sys.exit(max(worker.wait() for worker in workers[::-1]))
+sys.exit(max(worker.wait() for worker in workers))
 """
 """A launcher that passes its workers' exit code on. torchrun ends with 1, and with a traceback of its own."""
 DOORS = [
@@ -201,7 +202,8 @@ def test_every_entry_point_ends_with_one_message(door, library, tmp_path, monkey
     if door == "train":
         sharding = ["training.sharding=fsdp"] * (library == "FSDP2")
         command = [*DISTTRAIN, "train", write_config(tmp_path), "--workers", "2", "imports=[changed_torch]", *sharding]
-    code, _, errors = finished(command)
+    store = serve_store(one_host=True)
+    code, _, errors = finished(command, environment={"PORT_OF_THE_STORE": str(store.port)})
     assert f"{library} of torch {torch.__version__} lacks" in errors
     assert TESTED in errors
     assert "Traceback" not in errors
