@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from disttrain.hub.server.handlers import Limits
-from disttrain.hub.store.hub_requests import ROOT
+from disttrain.hub.store.hub_requests import ANY_START, ROOT, START_HEADER
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
 
 CONFIG = b"model: {name: a_private_model}\n" * 10
@@ -34,7 +34,10 @@ class Scene:
 
     def send(self, method, path, headers="", body=b"", token=None):
         """Sends a request as it is written, without the client's checks, and returns the connection."""
-        authorization = f"Authorization: Bearer {self.line.secret.token if token is None else token}"
+        authorization = (
+            f"Authorization: Bearer {self.line.secret.token if token is None else token}"
+        headers = f"{START_HEADER}: {ANY_START}\r\n{headers}"
+        )
         head = f"{method} {ROOT}{self.line.secret.run}/{path} HTTP/1.1\r\nHost: hub\r\n{authorization}\r\n{headers}\r\n"
         connection = self.connect()
         connection.sendall(head.encode() + body)

@@ -21,7 +21,7 @@ from disttrain.hub.protocol.log import Log
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store import base as store_base
 from disttrain.hub.store.base import Damaged, NobodyListens, Refused, Unreachable
-from disttrain.hub.store.hub_requests import HUB_HEADER
+from disttrain.hub.store.hub_requests import HUB_HEADER, START_HEADER
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
 from disttrain.hub.store.places import HubPlace, is_loopback
 from disttrain.hub.store.secret import Secret
@@ -191,7 +191,8 @@ def test_a_hub_works_behind_a_reverse_proxy_with_a_path(tmp_path, trusted, monke
         ((413, {}, b""), Refused, "let it pass 5 MB"),
         ((200, {HUB_HEADER: "1", "Content-Length": 10**12}, b"x"), Damaged, "more than"),
         ((200, {HUB_HEADER: "1", "Content-Length": 99, "Connection": "close"}, b"cut"), Unreachable, "broke"),
-        ((400, {HUB_HEADER: "1"}, b"a\x1b[2Jb"), Refused, r"refuses: a \[2Jb"),
+        ((200, {HUB_HEADER: "1"}, b"x"), Refused, r"a release before 0\.3\.0: upgrade disttrain there"),
+        ((400, {HUB_HEADER: "1", START_HEADER: "1"}, b"a\x1b[2Jb"), Refused, r"refuses: a \[2Jb"),
     ],
 )
 def test_a_wrong_answer_is_not_taken_for_an_object_or_its_absence(trusted, answer, error, words):
