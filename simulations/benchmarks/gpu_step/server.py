@@ -17,7 +17,7 @@ from typing import Any
 
 from simulations.benchmarks.gpu_step.client import CaseFailed
 
-PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor", "disttrain.integrations.attach")
+PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor")
 
 
 def import_product(checkout: str) -> None:
@@ -66,6 +66,7 @@ def serve(checkout: str) -> None:
     import_product(checkout)
     for name in PRELOADED:
         import_module(name)
+    assert import_module("disttrain").attach  # loads its module, which differs between commits
     training = import_module("simulations.benchmarks.gpu_step.training")
     while sys.stdin.buffer.peek(1):
         name, arguments = pickle.load(sys.stdin.buffer)

@@ -230,7 +230,7 @@ def with_copies(folder, line, kind):
             own[0].bias.data.lerp_(module[0].bias.data, 0.01)
         else:
             run.record(0.0)
-        pace(folder, run.step, run.strategy.world)
+        pace(folder, run.step, (run.attached if kind == "attach" else run).strategy.world)
     run.finish()
     if kind == "attach":
         run.merge_average(own)
@@ -325,7 +325,7 @@ def test_a_site_that_has_lost_the_run_fails_and_its_state_begins_a_new_one(tmp_p
     train_to(24)
     cut_off, train_to = lone_site(lines[1])
     train_to(11)
-    cut_off.strategy.world.log.connection.give_up("no answer")
+    cut_off.attached.strategy.world.log.connection.give_up("no answer")
     train_to(12)
     state = cut_off.state_dict()
     assert cut_off.should_stop

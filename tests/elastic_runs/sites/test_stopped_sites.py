@@ -83,7 +83,8 @@ def two_sites(folder, text, door):
         time.sleep(0.01)
         if door == "run":
             run.record(0.0)
-        if number == size - 1 and command.ident is None and len(run.strategy.world.log.last.contributors) == 2:
+        world = (run if door == "run" else run.attached).strategy.world
+        if number == size - 1 and command.ident is None and len(world.log.last.contributors) == 2:
             command.start()
     if door != "run":
         assert "strategy" in run.state_dict()

@@ -187,5 +187,5 @@ def test_an_owner_who_continues_a_run_of_the_papers_fedamd_keeps_it(study):
         owner = study.own(settings)
         owner.terminate()
         said = ended(owner, 143)
-    assert "FedAMD stays the paper's variant" in said
+    assert "federated.algorithm.variant stays paper" in said
     assert "probability: 0.5" in (study.folder / "owner/runs/study/config.yaml").read_text()

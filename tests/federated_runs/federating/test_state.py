@@ -14,7 +14,7 @@ from disttrain.config import RunConfig, dump
 from disttrain.config.load import continued, load_config
 from disttrain.core import random as keyed
 from disttrain.core.errors import UserError
-from disttrain.core.versions import CHECKPOINT, CONFIG
+from disttrain.core.versions import CHECKPOINT, CONFIG, Format
 from disttrain.federated_runs.clients import first_pass
 from disttrain.federated_runs.clients.checksums import CHUNK, Checksums
 from disttrain.federated_runs.clients.site_model import SiteModel
@@ -258,6 +258,7 @@ def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_
 
     with monkeypatch.context() as earlier:
         earlier.setattr("disttrain.federated_runs.simulated.run.Snapshot", without_the_setting)
+        earlier.setattr("disttrain.training.checkpoint.store.CHECKPOINT", Format("checkpoint", 14))
         simulated(Everything(), "federated.moving=null", "run.directory=run", "training.stop_after=1", loss=taught)
     simulated(Everything(), "run.directory=run", "training.resume=auto", loss=taught)
     trained = {name for name, each in Everything().named_parameters() if each.requires_grad}

@@ -377,7 +377,7 @@ def test_a_run_of_the_papers_fedamd_stays_one_when_it_is_resumed(config, tmp_pat
     )
     assert federate(config, tmp_path / "halves", *algorithm("fedamd"), "training.resume=auto") == 0
     assert summary_of(tmp_path / "halves")["weights_sha256"] == summary_of(tmp_path / "whole")["weights_sha256"]
-    assert "FedAMD stays the paper's variant" in "".join(capsys.readouterr())
+    assert "federated.algorithm.variant stays paper" in "".join(capsys.readouterr())
 
 
 def test_a_stored_config_of_fedamd_keeps_its_meaning(config):

@@ -34,10 +34,8 @@ class Scene:
 
     def send(self, method, path, headers="", body=b"", token=None):
         """Sends a request as it is written, without the client's checks, and returns the connection."""
-        authorization = (
-            f"Authorization: Bearer {self.line.secret.token if token is None else token}"
+        authorization = f"Authorization: Bearer {self.line.secret.token if token is None else token}"
         headers = f"{START_HEADER}: {ANY_START}\r\n{headers}"
-        )
         head = f"{method} {ROOT}{self.line.secret.run}/{path} HTTP/1.1\r\nHost: hub\r\n{authorization}\r\n{headers}\r\n"
         connection = self.connect()
         connection.sendall(head.encode() + body)

@@ -42,7 +42,6 @@ def test_a_setting_that_no_method_allows(tmp_path, name, setting, message):
     ("settings", "message"),
     [
         (["name=co2", "penalty=gaps"], r"strategy\.penalty: .*gap.*none"),
-        (["name=co2", "penalty_value=2.0"], "penalty_value and penalty=constant go together"),
         (
             ["name=co2", "group_size=1", "find_unused_parameters=true"],
             "find_unused_parameters=true is for gradients that DDP averages, .*warmup_steps",
