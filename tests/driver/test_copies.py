@@ -122,7 +122,7 @@ def averaged(name, how):
     with contextlib.redirect_stderr(io.StringIO()) as screen:
         exchange.finish()
     for average in averages if how == "two" else ():
-        exchange.merge_average(average)
+        exchange.weights.merge_average(average)
     return before, flat(model, *averages)[212:], screen.getvalue()
 
 

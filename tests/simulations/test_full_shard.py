@@ -77,13 +77,13 @@ def losses_by_method(task, steps):
 
 
 @pytest.mark.parametrize("task", ["scratch-muon", pytest.param("all-adamw", marks=pytest.mark.slow)])
-def test_a_short_training_in_four_bits_ends_nearer_to_ddp_than_one_host_does(task):
+def test_a_short_training_in_four_bits_ends_nearer_to_ddp_than_one_host_does(task, downloads):
     loss = losses_by_method(task, steps=8)
     assert 0 < abs(loss[4] - loss[DDP]) < abs(loss[ALONE] - loss[DDP])
 
 
 @pytest.mark.slow
-def test_dpo_begins_at_ln_2_and_makes_progress():
+def test_dpo_begins_at_ln_2_and_makes_progress(downloads):
     assert train(Training(losses.DPO, 4, steps=1, lr=1e-30)) == pytest.approx(math.log(2))
     assert train(Training(losses.DPO, 4, steps=20, lr=1e-5)) < math.log(2) - 0.001
 
