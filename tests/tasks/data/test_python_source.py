@@ -9,7 +9,7 @@ import torch
 from disttrain.tasks.data import text as texts
 from disttrain.tasks.data.text import PythonSourceConfig
 
-PROBE = "from disttrain.tasks.data import PythonSourceConfig; print(PythonSourceConfig().build(0).fingerprint)"
+PROBE = "from disttrain.tasks.data.text import PythonSourceConfig; print(PythonSourceConfig().build(0).fingerprint)"
 
 
 @pytest.fixture
