@@ -82,6 +82,7 @@ def take_the_frame(settings: Settings, stored: Settings) -> None:
     """
     left_out = _left_out(settings, stored)
     usual = RunConfig().model_dump(mode="json")
+    path: KeyPath
     for path in (STEPS, BATCH_SIZE):
         was = stored.get(path)
         if was not in (None, _at(usual, path)) and not _is_set(settings, path) and dotted(path) not in left_out:
