@@ -17,7 +17,7 @@ class OneBucket(DistributedDataParallel):
     """Gives the communication hook all gradients in one bucket at the end of backward, and takes its result as the gradients."""
 
     require_backward_grad_sync = require_forward_param_sync = True
-    broadcast_buffers = static_graph = skip_all_reduce_unused_params = False
+    broadcast_buffers = static_graph = skip_all_reduce_unused_params = _use_python_reducer = False
     parameters_to_ignore = ()
 
     def __init__(self, module, process_group):

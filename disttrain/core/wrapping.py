@@ -35,15 +35,18 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
         setattr(owner, name, before)
 
 
-class UncopiedHook:
-    """A module's hook that does nothing in a copy of the module, such as an average of its weights or a pickled one."""
+class UncopiedHook(partial[None]):
+    """A module's hook that does nothing in a copy of the module, such as an average of its weights or a pickled one.
 
-    def __init__(self, call: Callable[..., None] | None = None) -> None:
-        self._call = call
+    As a ``partial``, it has no frame in Python. torch.compile would trace one, and fail at a ``call`` that it must leave alone.
+    """
 
-    def __call__(self, *arguments: Any) -> None:
-        if self._call is not None:
-            self._call(*arguments)
+    def __new__(cls, call: Callable[..., None] | None = None) -> "UncopiedHook":
+        return super().__new__(cls, call or _do_nothing)
 
     def __reduce__(self) -> Any:
         return UncopiedHook, ()  # deepcopy and pickle build the copy without `call`
+
+
+def _do_nothing(*_: Any) -> None:
+    pass

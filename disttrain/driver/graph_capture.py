@@ -1,6 +1,6 @@
-"""Refuses a pass that is recorded as a CUDA graph. Its replays run no Python, so neither a strategy nor a trial would see them.
+"""Refuses passes that torch records whole, so that neither a strategy nor a trial would see them.
 
-The graphs of ``torch.compile`` lie between a model's hooks, and never come here.
+The replays of a CUDA graph run no Python. The graphs of ``torch.compile`` lie between a model's hooks, and never come here.
 """
 
 import torch
@@ -11,6 +11,16 @@ CAPTURED = (
     "the program records a whole pass as a CUDA graph, and disttrain cannot take part in its replays: switch that off, as by "
     "torchtitan's --training.disable_cuda_graphs. The graphs of torch.compile may stay"
 )
+COMPILED_AUTOGRAD = (
+    "compiled autograd traces the hooks by which FSDP2 and disttrain reduce gradients, and loses some of them: set "
+    "torch._dynamo.config.compiled_autograd to False. torch.compile still compiles the backward pass of each block"
+)
+
+
+def refuse_compiled_autograd() -> None:
+    """Raises a UserError if backward passes are traced whole. It is for sharded models: DDP's reducer refuses that itself."""
+    if torch._dynamo.config.compiled_autograd:
+        raise UserError(COMPILED_AUTOGRAD)
 
 
 def refuse_graph_capture() -> None:

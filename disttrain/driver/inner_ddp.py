@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel, distributed
 
+from disttrain.core.errors import UserError
 from disttrain.core.inner_names import InnerName, View, refuse_a_missing_name
 from disttrain.core.wrapping import replaced
 
@@ -61,6 +62,8 @@ class InnerDDP(View):
     _broadcast_bytes = InnerName[int]("broadcast_bucket_size")
     _hooks = InnerName[list[tuple[Any, Any]]]("_comm_hooks")
     _skips_unused = InnerName[bool]("skip_all_reduce_unused_params")
+    reduces_in_python = InnerName[bool]("_use_python_reducer")
+    """Whether hooks of the parameters reduce their gradients, for torch.compile to trace. DDP then has no buckets."""
     _reducer = InnerName[Any]("reducer", when=_has_a_reducer)
     _has_rebuilt_buckets = InnerName[bool]("_has_rebuilt_buckets", when=_has_a_reducer)
     _has_begun_the_static_graph = InnerName[bool](
@@ -123,6 +126,12 @@ def check_ddp(model: nn.Module) -> None:
     if isinstance(model, DistributedDataParallel):
         _check_globals()
         InnerDDP(model).check()
+
+
+def refuse_the_python_reducer(ddp: DistributedDataParallel) -> None:
+    if InnerDDP(ddp).reduces_in_python:
+        raise UserError("torch.compile's python reducer has no buckets, which disttrain needs: set "
+                        "torch._dynamo.config.optimize_ddp to True before the model goes into DDP")  # fmt: skip
 
 
 def _check_globals() -> None:

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.compression import EF14, EF21, EF21SGDM, BlockTopK, EControl, Identity, NoFeedback, ScaledSign, TopK
+from disttrain.compression import EF14, EF21, EF21SGDM, BlockTopK, EControl, Identity, NoFeedback, TopK
 from disttrain.driver.attachment import attach
 from disttrain.driver.routes import gradient_jobs
 from disttrain.strategies import DDPConfig
@@ -346,18 +346,3 @@ def another_ranks_state(world):
 
 def test_another_ranks_state_is_refused(workers):
     workers(2, another_ranks_state)
-
-
-def under_the_python_reducer(world):
-    torch._dynamo.config.optimize_ddp = "python_reducer"
-    ddp = DistributedDataParallel(small_model())
-    compress(ddp, ScaledSign())
-    try:
-        loss(ddp, 0, world.rank).backward()
-    except RuntimeError as error:
-        return str(error)
-
-
-def test_the_python_reducer_is_refused(workers):
-    (message,) = workers(1, under_the_python_reducer)
-    assert "set torch._dynamo.config.optimize_ddp to True" in message

@@ -183,6 +183,27 @@ def test_a_program_that_disttrain_has_not_reached_is_named_while_it_runs(start):
     assert launched.end(60)[0] == 0
 
 
+COMPILES = """
+import os, time
+os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "2"
+import psutil
+from torch._inductor.async_compile import AsyncCompile
+AsyncCompile.wakeup()  # as for the first input on a GPU
+(helper,) = psutil.Process().children()
+while not any("libtorch_python" in each.path for each in helper.memory_maps()):
+    time.sleep(0.1)
+time.sleep(5)
+"""
+
+
+@pytest.mark.slow
+def test_the_helpers_of_torch_compile_are_not_called_unreached():
+    Path("train.py").write_text(COMPILES)
+    status, _, errors = Launched([*ATTACH, sys.executable, "train.py"]).end(120)
+    assert status == 0, errors
+    assert "runs torch without disttrain" not in errors
+
+
 def test_a_program_that_keeps_the_search_path_is_not_blamed_and_its_own_sitecustomize_runs():
     Path("train.py").write_text(f"{WAITS}time.sleep(3)")
     Path("sitecustomize.py").write_text("print('mine')")

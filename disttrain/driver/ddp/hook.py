@@ -24,7 +24,7 @@ from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, flat_gradients_in, gradients_in
 from disttrain.driver.graph_capture import refuse_graph_capture
-from disttrain.driver.inner_ddp import InnerDDP, check_ddp, without_syncing_buffers
+from disttrain.driver.inner_ddp import InnerDDP, check_ddp, refuse_the_python_reducer, without_syncing_buffers
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
@@ -75,6 +75,7 @@ class DDPRoute(GradientRoute):
         self, strategy: Strategy, parameters: Mapping[str, Tensor], ddp: DistributedDataParallel, undo: ExitStack | None = None
     ) -> None:
         assert isinstance(strategy.world, TorchWorld)
+        refuse_the_python_reducer(ddp)
         has_replica_groups = rounds_of(strategy).group_size > 1  # as local SGD may, with gradients averaged inside each
         if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or has_replica_groups:
             refuse_other_accelerators(next(iter(parameters.values())).device)
@@ -132,10 +133,6 @@ class DDPRoute(GradientRoute):
     # DDP requires the name `bucket`. State must not be keyed by its index: buckets are rebuilt after the first backward.
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
-        if isinstance(bucket, tuple):
-            raise RuntimeError(
-                "torch.compile's python reducer ignores hooks: set torch._dynamo.config.optimize_ddp to True first"
-            )
         if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
             refuse_graph_capture()
         self.called = True

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.driver.accelerators import refuse_other_accelerators
+from disttrain.driver.graph_capture import refuse_compiled_autograd
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.routes.chosen import ChosenRoute
 from disttrain.driver.routes.delayed import DelayedRoute
@@ -43,6 +44,7 @@ def route_for_shards(
 
     On a hybrid mesh, this turns FSDP's all-reduce between the shard groups off. All processes must call it.
     """
+    refuse_compiled_autograd()
     mesh = part.model.holders.mesh
     switch = None
     proof = None

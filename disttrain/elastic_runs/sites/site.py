@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -169,7 +170,7 @@ class AttachedSite:
             self.leave()
             raise
         self._steps = request.steps
-        self._hooks.append(optimizers[-1].register_step_pre_hook(self._before_step))
+        self._hooks.append(optimizers[-1].register_step_pre_hook(uncompiled(self._before_step)))
 
         def begin() -> None:
             world = self.world
@@ -191,7 +192,7 @@ class AttachedSite:
         self._in_strategy_processes(begin)
         if self.world is None and part is None:
             self.account = begin_follower(module, optimizers, request)
-        self._hooks.append(optimizers[-1].register_step_post_hook(self._after_step))
+        self._hooks.append(optimizers[-1].register_step_post_hook(uncompiled(self._after_step)))
         return self.account
 
     def _announce(self, what: str) -> None:

@@ -18,6 +18,8 @@ FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 10.0
 """The pause between two looks grows with the command's age, because each reads the table of all processes."""
 TORCH = b"/libtorch_python"
+COMPILE_WORKER = "/torch/_inductor/compile_worker/"
+"""Part of the command of torch.compile's helpers. They train nothing, and torch gives them another ``PYTHONPATH``."""
 UNREACHED = (
     "`{}` runs torch without disttrain, so nothing that it trains gets a strategy. disttrain gets into a program by PYTHONPATH: "
     "keep that value, and keep it first, as in `export PYTHONPATH=$PYTHONPATH:.`, and start Python without -I, -E or -S"
@@ -45,7 +47,7 @@ class Lookout:
     def _look(self) -> None:
         for process in psutil.Process().children(recursive=True):
             with suppress(psutil.Error, OSError):  # it has ended, or is another user's
-                if is_unreached(process.pid):
+                if is_unreached(process.pid) and not any(COMPILE_WORKER in each for each in process.cmdline()):
                     program, *arguments = process.cmdline() or ["python"]
                     logger.warning(UNREACHED.format(" ".join([os.path.basename(program), *arguments[:2]])[:100]))
                     self.has_warned = True

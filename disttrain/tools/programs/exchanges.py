@@ -25,7 +25,7 @@ from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrap
 from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import route_for_a_full_shard
-from disttrain.driver.inner_ddp import broadcasting_buffers_inside
+from disttrain.driver.inner_ddp import broadcasting_buffers_inside, refuse_the_python_reducer
 from disttrain.driver.inner_fsdp2 import calling_collectives_through
 from disttrain.driver.sharded import unused
 from disttrain.integrations.comm_hook import CommHookState, LossScale, comm_hook, follow_the_scale
@@ -85,6 +85,7 @@ class SwitchableDDP(Switchable):
     module: DistributedDataParallel
 
     def __init__(self, ddp: DistributedDataParallel, on_exchange: Callable[[Switchable], None]) -> None:
+        refuse_the_python_reducer(ddp)
         super().__init__(ddp, on_exchange)
         self.hook = OwnHook(ddp.process_group, allreduce_hook)
         self._pause: Pause | None = None
