@@ -4,7 +4,8 @@ import ipaddress
 import os
 import socket
 import struct
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from itertools import compress
 from pathlib import Path
 
 import torch.distributed as dist
@@ -35,6 +36,21 @@ def bytes_sent_at_the_end():
     sent = bytes_sent()
     dist.barrier()
     return sent
+
+
+def bytes_leaving_the_host(per_host):
+    """By all processes of this host to those of the others, through open connections. All workers call it."""
+    dist.barrier()
+    sent = {}
+    for place in Path("/proc/self/fd").iterdir():
+        with suppress(OSError), socket.socket(fileno=os.dup(int(place.name))) if place.is_socket() else nullcontext() as each:
+            if each is not None and each.proto == socket.IPPROTO_TCP:
+                sent[each.getsockname(), each.getpeername()] = bytes_sent_by(each)
+    everybody = [None] * dist.get_world_size()
+    dist.all_gather_object(everybody, sent)
+    is_here = [rank // per_host == dist.get_rank() // per_host for rank in range(len(everybody))]
+    elsewhere = {ends[::-1] for theirs, here in zip(everybody, is_here, strict=True) if not here for ends in theirs}
+    return sum(size for theirs in compress(everybody, is_here) for ends, size in theirs.items() if ends in elsewhere)
 
 
 def bytes_sent_by(connection):

@@ -12,5 +12,6 @@ sends the weights. It uses the settings of a strategy, but no ``Strategy`` objec
 
 `ddp/` controls what torch's DDP sends, and `optimizers/` handles learning rates, loss scaling and gradient accumulation.
 `inner_ddp.py` and `inner_fsdp2.py` have all private names of DDP and FSDP2 that we use, and check them at the start.
+`program_traffic.py` counts the collectives that pass the strategy by.
 `balance/` gives slower workers less work, by the speeds that `status.py` exchanges.
 """

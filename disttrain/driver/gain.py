@@ -4,9 +4,11 @@
 here.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from disttrain.driver.program_traffic import CallSite
 from disttrain.driver.summary import DDP
 
 LEAST_STEPS = 10
@@ -25,11 +27,9 @@ class BaselineTraffic:
     num_bytes: int = 0
     cast_bytes: int = 0
     """The bytes of ``ddp_cast``."""
-    optimizer_bytes: int = 0
-    """What an optimizer has sent over a full shard's mesh. The run's own traffic includes it, and the two counts above do not."""
 
     def times(self, factor: float) -> "BaselineTraffic":
-        counts = {name: round(getattr(self, name) * factor) for name in ("num_bytes", "cast_bytes", "optimizer_bytes")}
+        counts = {name: round(getattr(self, name) * factor) for name in ("num_bytes", "cast_bytes")}
         return replace(self, **counts)
 
 
@@ -44,27 +44,30 @@ class ExchangeTimes(NamedTuple):
     """The time that the link has needed for the messages, also if training went on meanwhile."""
 
 
-def gain_entries(baseline: BaselineTraffic, optimizer_bytes: int) -> dict[str, Any]:
-    """Returns the comparison of bytes. What the optimizer has sent by itself, it would send under any exchange."""
-    optimizer_bytes += baseline.optimizer_bytes
-    entries: dict[str, Any] = {"optimizer_bytes": optimizer_bytes} if optimizer_bytes else {}
-    entries["own_exchange"] = {
-        "name": baseline.name,
-        "bytes": baseline.num_bytes + optimizer_bytes,
-        "is_estimate": baseline.is_estimate,
-    }
+def gain_entries(baseline: BaselineTraffic, sources: Mapping[CallSite, int]) -> dict[str, Any]:
+    """Returns the comparison of bytes. What the program's ``sources`` have sent by themselves, they send under any exchange."""
+    program_bytes = sum(sources.values())
+    own = {"name": baseline.name, "bytes": baseline.num_bytes + program_bytes, "is_estimate": baseline.is_estimate}
+    entries: dict[str, Any] = {"own_exchange": own}
+    if program_bytes:
+        largest = max(sources, key=sources.__getitem__)
+        entries["program"] = {"bytes": program_bytes, "largest_source": largest.name, "its_bytes": sources[largest]}
+    optimizer_bytes = sum(size for source, size in sources.items() if source.is_an_optimizer)
+    if optimizer_bytes:
+        entries["optimizer_bytes"] = optimizer_bytes
     return entries
 
 
 def advice_entries(strategy: str, sent_bytes: int, baseline: BaselineTraffic, times: ExchangeTimes) -> dict[str, Any]:
     """Names a faster strategy if compressing has cost more time than it has saved, and otherwise returns nothing.
 
+    ``sent_bytes`` are the strategy's own.
+
     The estimate of the saving is generous, so that in doubt there is no advice. It lets a message's whole time grow with the
     bytes, although the latency does not, and it supposes that computing would hide none of it.
     """
     if strategy == "ddp" or times.steps < LEAST_STEPS or sent_bytes <= 0 or not times.sending_seconds:
         return {}
-    sent_bytes = max(1, sent_bytes - baseline.optimizer_bytes)
     seconds_per_byte = times.sending_seconds / sent_bytes
     noticeable = LEAST_RATIO * times.seconds
     casting_pays = strategy != "ddp_cast" and (baseline.num_bytes - baseline.cast_bytes) * seconds_per_byte >= noticeable

@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
@@ -188,8 +189,8 @@ class Stepping:
             self._undo.callback(followed.discard, member)
         if isinstance(optimizer, SeveralOptimizers):
             optimizer.register_hooks(self._undo, lambda: self.route.waits_for_the_step)
-        self._undo.callback(optimizer.register_step_pre_hook(self._before_step).remove)
-        self._undo.callback(optimizer.register_step_post_hook(self._after_step).remove)
+        self._undo.callback(optimizer.register_step_pre_hook(uncompiled(self._before_step)).remove)
+        self._undo.callback(optimizer.register_step_post_hook(uncompiled(self._after_step)).remove)
 
     def _watch_for_unseen_steps(self) -> None:
         world = self.strategy.world
@@ -341,7 +342,7 @@ class Stepping:
             _drop_gradients(parameters)  # no optimizer moves a parameter that has no gradient
         self._during_step.enter_context(traffic.during("optimizer", type(self.optimizer).__name__))
         if self.optimizers_traffic.may_send:
-            self._during_step.enter_context(self.optimizers_traffic.counting())
+            self._during_step.enter_context(self.optimizers_traffic.timing())
         self._step_started_at = self._busy_clock()
 
     def _with_gradients(self) -> list[Tensor]:

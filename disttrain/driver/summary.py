@@ -18,6 +18,8 @@ DDP = "torch DDP"
 """The name of the exchange that a run is compared with, unless its program has another."""
 MOST_LINES = 8
 """The maximum number of workers in the closing lines. With more workers, only the fastest and the slowest are named."""
+LEAST_SHARE = 0.05
+"""The share of a run's bytes from which the program's own collectives get a line."""
 MEASURED = ("validation_", "worker_validation_", "mean_model_")
 """Prefixes of the names of validation metrics."""
 
@@ -206,9 +208,12 @@ def network_lines(summary: dict[str, Any]) -> list[str]:
     lines = [f"sent per worker  {readable_bytes(wire_bytes)}{saving}"]
     if host_bytes is not None:  # DDP's ring leaves each host once, with the bytes of one worker
         lines.append(f"between hosts    {readable_bytes(host_bytes)} from this host{_saved(host_bytes, own)}")
-    if summary.get("optimizer_bytes"):
-        size = readable_bytes(summary["optimizer_bytes"])
-        lines.append(f"the optimizer    has sent {size} by itself, which no strategy compresses and both figures include")
+    program = summary.get("program")
+    if program and program["bytes"] >= LEAST_SHARE * (wire_bytes if host_bytes is None else host_bytes):
+        size, largest = readable_bytes(program["bytes"]), readable_bytes(program["its_bytes"])
+        part = "all" if size == largest else largest
+        lines.append(f"the program      has sent {size} by itself, {part} of it by {program['largest_source']}. No strategy "
+                     "compresses that, and both figures include it")  # fmt: skip
     had_others = wire_bytes or summary.get("workers") != 1
     if exposed is not None and summary["seconds"] and had_others:
         lines.append(f"waiting          {_waits(summary)}")

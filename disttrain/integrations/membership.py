@@ -1,15 +1,18 @@
 """How a loop under ``attach`` takes part in its run: the operations of a handle that differ between kinds of runs."""
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
 
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
 from disttrain.driver.gain import BaselineTraffic, advice_entries, gain_entries
+from disttrain.driver.program_traffic import CallSite, ProgramTraffic, ranks_nearby
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -78,6 +81,13 @@ class FixedMembership(Membership):
             from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
 
             self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
+        self._sources = Counter[CallSite]()
+        if dist.is_initialized() and dist.get_world_size() > 1:
+            world = account.world
+            nearby = self._attached.route.nearby
+            program = ProgramTraffic(world.traffic, nearby or ranks_nearby(world), 1 if nearby else world.shard_group.size)
+            self._attached.weights.undo.enter_context(program.counting())
+            self._sources = program.sources
 
     def data_part(self) -> tuple[int, int]:
         return self._attached.weights.data_part
@@ -115,10 +125,10 @@ class FixedMembership(Membership):
             baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes)
         else:
             baseline = self._of_fsdp.times(1 / ratio)
-        optimizer_bytes = round(self._attached.optimizers_traffic.sent_bytes / ratio)
-        gain = gain_entries(baseline, optimizer_bytes)
+        sources = {source: round(size / ratio) for source, size in self._sources.items()}
+        gain = gain_entries(baseline, sources)
         if self._attached.strategy.averages_gradients:
-            sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - optimizer_bytes
+            sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - sum(sources.values())
             times = account.clock.exchange_times(round(steps * ratio))
             gain |= advice_entries(account.name, round(sent_bytes * ratio), baseline.times(ratio), times)
         return gain

@@ -18,7 +18,7 @@ from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
-from disttrain.driver.collectives import counting
+from disttrain.driver.collectives import timing
 from disttrain.integrations.handle import Training
 from disttrain.integrations.membership import Membership
 from disttrain.integrations.request import Request
@@ -108,7 +108,7 @@ class HostedTraining(Training):
         self.undo.callback(self._detach)
         self.skipping = Skipping(self.attached, self.trains)
         if self.world.size > 1 and site is None:  # the processes of a site skip steps together
-            self.undo.enter_context(counting(self.world.traffic, lambda _: self.skipping.note_collective()))
+            self.undo.enter_context(timing(self.world.traffic, self.skipping.note_collective))
 
     @property
     def step(self) -> int:

@@ -131,6 +131,8 @@ class ZeroRoute:
         for attached in list(self._engines):
             attached.close()
         self._engines.clear()
+        if self.account is not None:
+            self.account.close()
 
     def log_the_gain(self) -> None:
         """One process may call it alone."""

@@ -39,7 +39,7 @@ class Unseen(torch.optim.SGD):
     all_reduce = staticmethod(dist.all_reduce)
 
     def step(self):
-        self.all_reduce(torch.zeros(1))
+        self.all_reduce(torch.zeros(500_000))
 
 
 def with_an_optimizer(kind, name):
@@ -79,8 +79,8 @@ def test_another_optimizer_that_sends_is_counted_and_named(results):
     assert sum("Averaging exchanges tensors in its step" in line for line in said) == 1
 
 
-def test_an_optimizer_whose_bytes_cannot_be_counted_is_named(results):
-    assert sum("these bytes cannot be counted" in line for line in results(with_an_optimizer, "unseen", "ddp")[0][2]) == 1
+def test_an_optimizer_that_has_imported_torchs_function_is_counted(results):
+    assert [ratio for _, ratio, _ in results(with_an_optimizer, "unseen", "ddp")] == pytest.approx([1, 1], rel=0.03)
 
 
 def with_a_hook(name):

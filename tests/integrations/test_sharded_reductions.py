@@ -80,15 +80,15 @@ def with_a_gather_of_its_own(world):
             calls.append(True)
             return super().__call__(*arguments, **options)
 
-    *_, words = counted_and_sent(world, ("north", "south"), lambda model: model.set_custom_all_gather(Own()))
-    return len(calls), words
+    counted, sent, _ = counted_and_sent(world, ("north", "south"), lambda model: model.set_custom_all_gather(Own()))
+    return len(calls), counted, sent
 
 
 @slow
-def test_a_scripts_own_collectives_stay_and_are_said_not_to_be_counted(workers):
-    (calls, words), _ = workers(2, with_a_gather_of_its_own)
-    assert calls >= 5
-    assert "are not counted" in words
+def test_a_scripts_own_collectives_stay_and_are_counted(workers):
+    for calls, counted, sent in workers(2, with_a_gather_of_its_own):
+        assert calls >= 5
+        assert counted == pytest.approx(sent, rel=0.03)
 
 
 class Routed(nn.Module):

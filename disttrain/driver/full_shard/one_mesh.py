@@ -2,17 +2,16 @@
 
 from typing import Any
 
+import torch.distributed as dist
+
 from disttrain.core.log import logger
 from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
+from disttrain.driver.program_traffic import ranks_by_the_launcher
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.counting import count_exchanges, has_own_collectives
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig
-
-UNCOUNTED = (
-    "the script has replaced FSDP's collectives, so the bytes between hosts are not counted: for a count, leave FSDP its own"
-)
 
 
 def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: int, spans_hosts: bool) -> GradientRoute:
@@ -29,9 +28,10 @@ def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: in
             route.include_other_models()
             return route
         logger.warning(ON_ONE_HOST.format(name=config.name))
-    if spans_hosts and has_own_collectives(weights.module):
-        logger.warning(UNCOUNTED)
-    elif spans_hosts:
+    if spans_hosts and not has_own_collectives(weights.module):
         trained: Any = next(iter(weights.parameters.values()))
         count_exchanges(weights.module, trained.device_mesh, traffic)
-    return GradientRoute()
+    plain = GradientRoute()
+    if spans_hosts:
+        plain.nearby = ranks_by_the_launcher() or frozenset([dist.get_rank()])
+    return plain

@@ -28,15 +28,16 @@ from disttrain.driver.full_shard.gradients import ReduceScatter
 from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.full_shard.weights import GatheredWeights, gathered_weights_of
 from disttrain.driver.gain import BaselineTraffic
+from disttrain.driver.graph_capture import refuse_compiled_autograd
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.driver.inner_fsdp2 import FSDPGroup, fsdp_groups_of, sharded_modules
+from disttrain.driver.program_traffic import ranks_nearby
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.strategies.full_shard.exchange import EACH_PASS, FullShard, processes_per_host
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic
 
 ON_ONE_HOST = (
@@ -83,6 +84,7 @@ def _connect(fsdp_group: FSDPGroup, config: InGroupsConfig, traffic: Traffic, se
     if processes_per_host(world, config) == world.size:
         return None
     refuse_other_accelerators(fsdp_group.device)
+    refuse_compiled_autograd()
     return FullShard(world, config, seed)
 
 
@@ -108,6 +110,7 @@ class FullShardRoute(GradientRoute):
         self._first = next(iter(exchanges.values()))
         self._undo = ExitStack()
         self.traffic = traffic
+        self.nearby = ranks_nearby(self._first.world)
         self.baseline = BaselineTraffic("FSDP2", is_estimate=True)
         self._fsdp_groups = self._exchanges_of(module)
         self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
@@ -203,27 +206,16 @@ class FullShardRoute(GradientRoute):
     def _before_step(self, optimizer: Optimizer) -> None:
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
             self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
-            for fsdp_group in self._fsdp_groups:
-                COUNTED[fsdp_group.process_group] = Traffic()
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if not self._is_stepped_by(optimizer):
             return
-        self._count_the_optimizers_bytes()
         if self._passes > 1 and self._can_defer is None:
             self._first.log_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
         self._passes = 0
         if any(scatter.lacks_sums for scatter in self._scatters):
             with ending_with_the_message():
                 raise UserError(NO_LAST_PASS)
-
-    def _count_the_optimizers_bytes(self) -> None:
-        for fsdp_group, exchange in self._fsdp_groups.items():
-            sent = COUNTED.pop(fsdp_group.process_group, None)
-            if sent is not None:
-                host_bytes = exchange.world.hosts.to_all(sent.wire_bytes)
-                self.traffic.add(sent.payload_bytes, sent.wire_bytes, host_bytes)
-                self.baseline.optimizer_bytes += host_bytes if self.traffic.spans_hosts else sent.wire_bytes
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------
 

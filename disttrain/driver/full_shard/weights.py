@@ -162,13 +162,12 @@ class _AllGather:
         if group is not self._fsdp_group.process_group:  # reshard_after_forward has left the weights in a smaller group
             return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
-        sent_by_fsdp = all_to_all_wire_bytes(output_tensor.nbytes, group.size())  # a ring leaves each host once
-        self._gathered.baseline.num_bytes += sent_by_fsdp
         self._gathered.check_before(self)
         if not fsdp.gathers_plain_tensors(self._fsdp_group):
             exchange.log_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
-            exchange.world.traffic.add(input_tensor.nbytes, sent_by_fsdp)
             return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
+        # FSDP's ring leaves each host once.
+        self._gathered.baseline.num_bytes += all_to_all_wire_bytes(output_tensor.nbytes, group.size())
         if self.weights is None or self.weights.nbytes != input_tensor.nbytes:
             with ending_with_the_message():
                 self.weights = self._new_weights(input_tensor, group)

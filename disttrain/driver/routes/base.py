@@ -43,6 +43,8 @@ class GradientRoute:
 
     baseline: BaselineTraffic | None = None
     """The bytes of the library's own collectives, if the route counts those that it replaces."""
+    nearby: frozenset[int] = frozenset()
+    """If the worker itself is sharded over the slow link: the processes on this side of that link."""
 
     def follow(self, loop: TrainingLoop) -> None:
         """Begins to serve a driver, which has its optimizer now."""

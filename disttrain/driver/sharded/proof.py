@@ -21,6 +21,7 @@ from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.driver.inner_fsdp2 import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
 from disttrain.driver.routes.proofs import difference_of, marked_sample, sample_of
 from disttrain.driver.sharded.hybrid import ReplicaSwitch
+from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
 
 DIFFERS = (
@@ -60,6 +61,9 @@ class ReductionProof:
         self.has_passed = False
         self.switch = switch
         self._traffic = traffic
+        replicas = switch.mesh.get_group(0)
+        COUNTED[replicas] = traffic  # the proof and the route count what FSDP sends for them
+        undo.callback(COUNTED.pop, replicas, None)
         self._calls: dict[int, _Call] = {}  # by the number of the parameter group
         self._watching = undo.enter_context(ExitStack())
         for number, group in enumerate(switch.groups):

@@ -74,6 +74,11 @@ class InAttachedProgram(InProgram):
         self._averaging = Averaging(config, self._refusal_of_loops(), self._leave_a_receipt)
         super().__init__(self._averaging)
 
+    def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        super().connect(original, *args, **kwargs)
+        if not self._instructions.joins:  # a site's processes do not send to the other sites by torch
+            self._averaging.count_from_now()
+
     def build_engine(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         refuse_what_needs_a_driver(self._instructions.joins, has_an_optimizer=self._layers.optimizer is not None)
         super().build_engine(original, *args, **kwargs)

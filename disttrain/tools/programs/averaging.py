@@ -26,6 +26,7 @@ from disttrain.driver.full_shard.fsdp_groups import has_replicas
 from disttrain.driver.full_shard.route import ON_ONE_HOST, route_for_a_full_shard
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.inner_ddp import InnerDDP
+from disttrain.driver.program_traffic import ProgramTraffic, ranks_nearby
 from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import (
@@ -38,7 +39,7 @@ from disttrain.integrations.comm_hook import (
 from disttrain.strategies import DDPConfig, QuantizedConfig, StrategyConfig
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import InGroupsConfig
-from disttrain.tools.programs.closing_lines import LoopClock, ModelAccount, closing_lines
+from disttrain.tools.programs.closing_lines import LoopClock, ModelAccount, OutsideTraining, closing_lines
 from disttrain.tools.programs.own_hooks import ReplacedHook, only_averages as only_averages
 from disttrain.tools.programs.presence import refuse_other_tasks
 from disttrain.tools.programs.sharded_hook import has_a_plain_hybrid_mesh, hook_into_shards, start_replicas_alike
@@ -106,11 +107,14 @@ class Averaging(Guest):
         self._accounts: list[ModelAccount] = []
         self._loss_scale = LatestScale()
         self._undo = ExitStack()  # never closed
+        self._outside: OutsideTraining | None = None
+        self._program: ProgramTraffic | None = None  # from the first pass on
         self._clock = LoopClock()
         self._steps = StepWatch(self._before_step, self._clock.after_step)
         self._of_engines: ZeroRoute | None = None
         self._warned_of: set[str] = set()
         self._has_announced = False
+        self._has_a_trainer = False
         self._keeps_an_exchange = False  # whether the user was told that a model gets no strategy
         self._closing_process: int | None = None  # the one that is yet to print the closing lines
 
@@ -122,6 +126,20 @@ class Averaging(Guest):
     @property
     def _replaces_the_exchange(self) -> bool:
         return self.suits_a_loop and not isinstance(self._config, DDPConfig)
+
+    # --- the program's own collectives -------------------------------------------------------------------------------
+
+    def count_from_now(self) -> None:
+        """Runs when the program has connected its processes."""
+        if self._outside is None and dist.get_world_size() > 1:
+            self._outside = OutsideTraining()
+            self._undo.enter_context(self._outside.counting())
+
+    def _count_the_program(self, traffic: Traffic, nearby: frozenset[int], worker_size: int = 1) -> None:
+        """Begins with the first model that gets the strategy, whose ``traffic`` says whether the run has several hosts."""
+        if self._program is None:
+            self._program = ProgramTraffic(Traffic(spans_hosts=traffic.spans_hosts), nearby, worker_size)
+            self._undo.enter_context(self._program.counting())
 
     # --- the program's models ----------------------------------------------------------------------------------------
 
@@ -142,8 +160,12 @@ class Averaging(Guest):
 
     def _promise_closing_lines(self) -> None:
         if self._closing_process != os.getpid():
-            self._closing_process = os.getpid()
             self._on_telling()
+        self._print_at_the_end()
+
+    def _print_at_the_end(self) -> None:
+        if self._closing_process != os.getpid():
+            self._closing_process = os.getpid()
             atexit.register(self._close)
             Finalize(None, self._close, exitpriority=0)  # a process that multiprocessing has forked ends without atexit
 
@@ -165,7 +187,7 @@ class Averaging(Guest):
         if ddp in self._states:
             hook.state = self._states.pop(ddp)
             self._begin(hook.state.strategy, account)
-        self._steps.counts_bytes = True
+        self._steps.is_timing = True
         return OwnHook(None, hook.reduce)
 
     def _begin_a_copy(self, ddp: DistributedDataParallel | None, account: ModelAccount) -> CommHookState:
@@ -183,8 +205,9 @@ class Averaging(Guest):
         if not has_replicas(module):
             self._attach_to_a_full_shard(module)
             return
-        if has_a_plain_hybrid_mesh(module):
-            start_replicas_alike(module)
+        sent_bytes = start_replicas_alike(module) if has_a_plain_hybrid_mesh(module) else 0
+        if self._outside is not None:
+            self._outside.add_of_each_process(sent_bytes)
         strategy = hook_into_shards(module, self._config, self._undo)
         baseline = count_unattached_bytes(module, self._undo)
         assert baseline is not None
@@ -198,6 +221,7 @@ class Averaging(Guest):
             return
         route.follow_the_scale(self._loss_scale)
         self._open_account(module, route.baseline).follow(route.traffic)
+        self._count_the_program(route.traffic, route.nearby)
         self._announce(route.description, "error feedback" if route.keeps_errors else "")
         route.include_other_models()
 
@@ -230,6 +254,7 @@ class Averaging(Guest):
     def _begin(self, strategy: Strategy, account: ModelAccount) -> None:
         follow_the_scale(strategy, self._loss_scale)
         account.follow(strategy.world.traffic)
+        self._count_the_program(strategy.world.traffic, ranks_nearby(strategy.world), strategy.world.shard_group.size)
         state_bytes = sum(each.nbytes for each in strategy.local.values())
         self._announce(strategy.description, f"{readable_bytes(state_bytes)} of error feedback" if state_bytes else "")
 
@@ -304,6 +329,8 @@ class Averaging(Guest):
     def leave_to_a_trainer(self) -> None:
         """Notes that a Trainer has a strategy of its own, and prints its own closing lines."""
         self._keeps_an_exchange = True
+        self._has_a_trainer = True
+        self._print_at_the_end()
 
     def _close(self) -> None:
         if self._closing_process != os.getpid():  # a data loader's worker has inherited this, or it has run
@@ -312,11 +339,17 @@ class Averaging(Guest):
         if self._of_engines is not None:
             self._of_engines.log_the_gain()
         if self._has_exchanged:
+            assert self._program is not None
             accounts = [account for account in self._accounts if account.baseline.cast_bytes]
-            for line in closing_lines(self._config.name, accounts, self._steps.traffic, self._clock):
+            for line in closing_lines(self._config.name, accounts, self._program, self._steps.traffic, self._clock):
                 _tell(line)
         elif not (self._keeps_an_exchange or _has_failed()) and _speaks():
             logger.warning(NO_GRADIENTS if self._warned_of else f"{NO_GRADIENTS}. The program may have had no step left to make")
+        engines = None if self._of_engines is None else self._of_engines.account
+        has_lines = self._has_exchanged or self._has_a_trainer or (engines is not None and engines.has_a_route)
+        if has_lines and self._outside is not None and not _has_failed():
+            for line in self._outside.lines():
+                _tell(line)
 
 
 def _has_failed() -> bool:

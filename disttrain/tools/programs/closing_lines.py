@@ -7,11 +7,16 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from disttrain.core.formatting import readable_seconds
+import torch.distributed as dist
+
+from disttrain.core.formatting import readable_bytes, readable_seconds
 from disttrain.driver.gain import BaselineTraffic, ExchangeTimes, advice_entries, gain_entries
+from disttrain.driver.program_traffic import ProgramTraffic, ranks_by_the_launcher
 from disttrain.driver.summary import network_lines
 from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.traffic import Traffic
+
+LEAST_OUTSIDE_BYTES = 100_000
 
 
 class Totals(NamedTuple):
@@ -81,23 +86,43 @@ class LoopClock:
         return (self._stepped_at or time.perf_counter()) - self._started
 
 
-def closing_lines(strategy: str, accounts: Sequence[ModelAccount], optimizers: Traffic, clock: LoopClock) -> list[str]:
-    """Returns the lines for models that have exchanged gradients. ``optimizers`` has what these have sent by themselves."""
+def closing_lines(
+    strategy: str, accounts: Sequence[ModelAccount], program: ProgramTraffic, optimizers: Traffic, clock: LoopClock
+) -> list[str]:
+    """Returns the lines for models that have exchanged gradients. ``optimizers`` has the waiting in these."""
     totals = Totals(*map(sum, zip(*(account.totals() for account in accounts), strict=True)))  # type: ignore[arg-type]
     baseline = _sum_of([account.baseline for account in accounts])
     spans_hosts = any(account.spans_hosts for account in accounts)
     summary = {
         "seconds": clock.seconds,
-        "wire_bytes": totals.wire_bytes + optimizers.wire_bytes,
-        "host_bytes": totals.host_bytes + optimizers.wire_bytes if spans_hosts else None,
+        "wire_bytes": totals.wire_bytes + program.traffic.wire_bytes,
+        "host_bytes": totals.host_bytes + program.traffic.host_bytes if spans_hosts else None,
         "exposed_seconds": totals.exposed_seconds + optimizers.exposed_seconds,
         "coding_seconds": totals.coding_seconds,
     }
     coding_seconds = totals.coding_seconds - compiling.seconds
     times = ExchangeTimes(clock.passes // len(accounts), clock.seconds, coding_seconds, totals.sending_seconds)
-    summary |= gain_entries(baseline, optimizers.wire_bytes)
+    summary |= gain_entries(baseline, program.sources)
     summary |= advice_entries(strategy, totals.host_bytes if spans_hosts else totals.wire_bytes, baseline, times)
     return [f"trained          for {readable_seconds(clock.seconds)} with {strategy}", *network_lines(summary)]
+
+
+class OutsideTraining(ProgramTraffic):
+    """Counts while no training does, for example the weights that DDP broadcasts when it is built."""
+
+    def __init__(self) -> None:
+        here = ranks_by_the_launcher()
+        super().__init__(Traffic(spans_hosts=bool(here)), here or frozenset([dist.get_rank()]))
+
+    def add_of_each_process(self, wire_bytes: int) -> None:
+        self.traffic.add(wire_bytes, wire_bytes, wire_bytes * len(self.nearby))
+
+    def lines(self) -> list[str]:
+        traffic = self.traffic
+        size, sender = (traffic.host_bytes, "host") if traffic.spans_hosts else (traffic.wire_bytes, "worker")
+        if size < LEAST_OUTSIDE_BYTES:
+            return []
+        return [f"outside training {readable_bytes(size)} from this {sender}, such as the first weights"]
 
 
 def _sum_of(exchanges: Sequence[BaselineTraffic]) -> BaselineTraffic:
@@ -107,5 +132,4 @@ def _sum_of(exchanges: Sequence[BaselineTraffic]) -> BaselineTraffic:
         is_estimate=any(each.is_estimate for each in exchanges),
         num_bytes=sum(each.num_bytes for each in exchanges),
         cast_bytes=sum(each.cast_bytes for each in exchanges),
-        optimizer_bytes=sum(each.optimizer_bytes for each in exchanges),
     )

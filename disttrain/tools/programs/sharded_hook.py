@@ -39,10 +39,11 @@ def has_a_plain_hybrid_mesh(module: nn.Module) -> bool:
     return bool(mesh.size() == dist.get_world_size() and mesh.ndim == 2)
 
 
-def start_replicas_alike(module: nn.Module) -> None:
-    """Gives all replicas the first one's weights. A program may seed each of its processes differently."""
+def start_replicas_alike(module: nn.Module) -> int:
+    """Gives all replicas the first one's weights, and returns the bytes sent. A program may seed each process differently."""
     world = TorchWorld(mesh_of(module).get_group(0), device=_device_of(module))
     make_equal({name: shard_of(each) for name, each in module.named_parameters() if is_sharded(each)}, world, what="weights")
+    return world.traffic.wire_bytes
 
 
 def hook_into_shards(module: nn.Module, config: StrategyConfig, undo: ExitStack) -> Strategy:

@@ -1,4 +1,4 @@
-"""Watches the steps of all optimizers in a program under ``disttrain attach``, and counts what they send by themselves."""
+"""Watches the steps of all optimizers in a program under ``disttrain attach``, and times their own collectives."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -9,8 +9,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from disttrain.driver.collectives import counting
-from disttrain.driver.optimizers.traffic import COUNTED_OR_SILENT
+from disttrain.driver.collectives import timing
+from disttrain.driver.optimizers.traffic import TIMED_OR_SILENT
 from disttrain.worlds.traffic import Traffic
 
 
@@ -20,11 +20,11 @@ class StepWatch:
     An optimizer inside another one's step is left out. So is a step that torch.compile traces, whose graph must stay whole.
 
     Attributes:
-        counts_bytes: whether collectives in a step are counted.
-        traffic: their bytes and waiting.
+        is_timing: whether collectives in a step are timed.
+        traffic: has their waiting.
     """
 
-    counts_bytes = False
+    is_timing = False
 
     def __init__(self, before: Callable[[Optimizer, int], None], after: Callable[[], None]) -> None:
         self.traffic = Traffic()
@@ -44,8 +44,8 @@ class StepWatch:
             return
         self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
         self._before(optimizer, self._steps[optimizer])
-        if self.counts_bytes and not type(optimizer).__module__.startswith(COUNTED_OR_SILENT):
-            self._during_step.enter_context(counting(self.traffic))
+        if self.is_timing and not type(optimizer).__module__.startswith(TIMED_OR_SILENT):
+            self._during_step.enter_context(timing(self.traffic))
 
     def _after_step(self, *_: Any) -> None:
         if torch.compiler.is_compiling():

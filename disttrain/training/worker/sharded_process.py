@@ -19,7 +19,9 @@ from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
+from disttrain.driver.full_shard.route import FullShardRoute
 from disttrain.driver.handshake import compare_optimizers, introduce
+from disttrain.driver.program_traffic import ProgramTraffic
 from disttrain.driver.sharded.building import shard
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.sharded.model import own_row, start_from_one_model
@@ -165,7 +167,10 @@ class ShardedProcess(WorkerProcess):
             weights = ExchangedWeights(module, strategy, part, world, config.training.seed)
             return Attachment(weights, weights.new_route())
         alone = ShardedWeights.alone(module, strategy, world)
-        return Attachment(alone, route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts))
+        route = route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts)
+        if isinstance(route, FullShardRoute):  # Muon, SOAP and COSMOS send whole matrices over its mesh
+            alone.undo.enter_context(ProgramTraffic(route.traffic, route.nearby).counting())
+        return Attachment(alone, route)
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
         return ShardedState(attached, kept, self._shard_group)

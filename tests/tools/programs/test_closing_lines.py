@@ -1,5 +1,6 @@
 """An attached program ends with its bytes beside those of its own exchange, and both agree with the kernel's count."""
 
+import os
 import re
 
 import pytest
@@ -17,7 +18,8 @@ from disttrain.driver.summary import network_lines
 from disttrain.trainers.sharded_trainers import mesh_inside_hosts
 from disttrain.worlds.compression_time import KIND, CompressionTime
 from disttrain.worlds.process.sharding import hybrid_mesh
-from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.driver.loops import logged
+from tests.sockets import bytes_leaving_the_host, bytes_sent, bytes_sent_at_the_end
 from tests.tools.programs.attached import under_attach
 
 CPU = torch.device("cpu")
@@ -106,9 +108,66 @@ def test_both_figures_are_those_of_the_kernel(launched, habit, baseline):
         assert found, said
         assert in_bytes(found[1]) == pytest.approx(ours, rel=0.04)
         assert in_bytes(found[2]) == pytest.approx(plain, rel=0.04)
-        assert ("the optimizer    has sent" in said) == (habit == "ZeRO")
+        assert ("all of it by the step of ZeroRedundancyOptimizer" in said) == (habit == "ZeRO")
         assert "of the time for the network" in said
         assert "for compressing" in said
+
+
+def hands_over_its_weights(model):
+    return [each.full_tensor() for each in model.parameters()]
+
+
+def gathers_features(_):
+    dist.all_gather_object([None] * 4, torch.zeros(100_000))
+
+
+def on_two_hosts_of_two(layout, habit, door):
+    """Returns what the kernel has counted for the start and for the steps, and the closing lines."""
+    os.environ.update(LOCAL_RANK=str(int(os.environ["RANK"]) % 2), LOCAL_WORLD_SIZE="2", GLOO_SOCKET_IFNAME="lo")
+    with under_attach() if door == "command" else logged() as said:
+        dist.init_process_group("gloo")
+        model = network()
+        if layout == "ddp":
+            model.register_buffer("table", torch.zeros(100_000))
+            model = DistributedDataParallel(model)
+        else:
+            mesh = hybrid_mesh(CPU, 2) if layout == "hybrid" else None
+            for each in (*model[:2], model):
+                fsdp.fully_shard(each, mesh=mesh)
+        matrices = [each for each in model.parameters() if each.dim() == 2]
+        optimizer = torch.optim.Muon(matrices, ns_steps=1) if habit == "Muon" else torch.optim.SGD(model.parameters(), 0.01)
+        start = bytes_leaving_the_host(2)
+        exchange = door == "call" and disttrain.attach(model, optimizer, "quantized")
+        for _ in range(3 * STEPS):
+            model(torch.randn(4, 512)).square().mean().backward()
+            optimizer.step()
+            model.zero_grad()
+            if callable(habit):
+                habit(model)
+        steps = bytes_leaving_the_host(2) - start
+        if exchange:
+            exchange.finish()
+    return start, steps, "\n".join(said)
+
+
+@pytest.mark.new_processes
+@pytest.mark.parametrize("door", ["command", "call"])
+@pytest.mark.parametrize(
+    ("layout", "habit", "source"),
+    [
+        ("full", hands_over_its_weights, "DTensor.full_tensor at test_closing_lines.py:"),
+        pytest.param("full", "Muon", "the step of Muon", marks=pytest.mark.slow),
+        pytest.param("ddp", gathers_features, "all_gather_object at test_closing_lines.py:", marks=pytest.mark.slow),
+        pytest.param("hybrid", gathers_features, "all_gather_object at test_closing_lines.py:", marks=pytest.mark.slow),
+        pytest.param("hybrid", hands_over_its_weights, None, marks=pytest.mark.slow),  # they stay inside the host
+    ],
+)
+def test_the_programs_own_collectives_are_counted_and_named(launched, layout, habit, source, door):
+    start, steps, said = launched(4, on_two_hosts_of_two, layout, habit, door)[0]
+    assert in_bytes(re.search(r"between hosts +(\S+ .B)", said)[1]) == pytest.approx(steps, rel=0.04)
+    assert f"of it by {source}" in said if source else "the program " not in said
+    if layout == "ddp" and door == "command":
+        assert in_bytes(re.search(r"outside training (\S+ .B) from this host", said)[1]) == pytest.approx(start, rel=0.04)
 
 
 def by_a_call(habit):

@@ -11,11 +11,12 @@ import torch.distributed as dist
 
 import disttrain
 from disttrain.core.errors import UserError
+from disttrain.driver.summary import network_lines
 from disttrain.optim import MuonConfig
 from disttrain.strategies.full_shard import exchange
 from disttrain.zero import support
 from tests.full_shard.loops import EXACT, QUANTIZED, Model
-from tests.sockets import bytes_sent_at_the_end
+from tests.sockets import bytes_leaving_the_host, bytes_sent_at_the_end
 from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, engine_of, logged, model_of
 from tests.zero.with_deepspeed.on_cpus import deepspeed
 
@@ -72,22 +73,33 @@ def test_without_room_for_the_sums_each_pass_sends_them_and_the_run_says_so(work
     assert sum("each pass sends them" in each for each in workers(2, without_room_for_sums)[0]) == 1
 
 
-def first_steps(world, habits, gathers):
+def with_gathers(world, habits, gathers):
     connect(2)
-    with logged() as messages, ZeroLoop(QUANTIZED, habits) as loop:
-        for step in range(5):
+    with ZeroLoop(QUANTIZED, habits) as loop:
+        loop.step(0)
+        before = bytes_leaving_the_host(2), loop.handle.traffic.host_bytes
+        for step in range(1, 6):
             loop.step(step)
             with deepspeed.zero.GatheredParameters(list(loop.model.parameters()), enabled=step in gathers):
                 pass
-    return [each for each in messages if "own collectives still send" in each]
+        ratio = (bytes_leaving_the_host(2) - before[0]) / (loop.handle.traffic.host_bytes - before[1])
+    return ratio, "".join(each for each in network_lines(loop.handle.summary()) if each.startswith("the program"))
 
 
 @pytest.mark.parametrize(
-    ("threshold", "gathers", "is_noticed"), [(100, [1], False), (10**6, [], True), (100, range(5), True)], ids=str
+    ("threshold", "gathers", "source"),
+    [
+        (100, [], ""),
+        (10**6, [], "DeepSpeedEngine.step at loops.py"),
+        (100, [3, 5], "GatheredParameters.__enter__ at test_route.py"),
+    ],
+    ids=str,
 )
-def test_a_large_collective_that_passes_the_route_by_is_noticed(workers, threshold, gathers, is_noticed):
-    habits = ZeroHabits(zero=(("stage3_param_persistence_threshold", threshold),))
-    assert [len(each) for each in workers(4, first_steps, habits, gathers)] == [is_noticed, 0, is_noticed, 0]
+def test_a_large_collective_that_passes_the_route_by_is_counted_and_named(workers, threshold, gathers, source):
+    habits = ZeroHabits(width=WIDE, zero=(("stage3_param_persistence_threshold", threshold),))
+    ratio, line = workers(4, with_gathers, habits, gathers)[0]
+    assert ratio == pytest.approx(1, rel=0.05)
+    assert source in line if source else not line, line
 
 
 # --- what stays DeepSpeed's --------------------------------------------------------------------------------------------------
