@@ -24,6 +24,7 @@ from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.worlds.world import InFlight
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.flat_groups import FlatGroup
+from disttrain.zero.streams import ModelStreams
 from disttrain.zero.support import library
 
 BUCKET_ENTRIES = 2**26
@@ -90,6 +91,7 @@ class FlatGradients:
         self._bucket: list[tuple[Tensor, Tensor]] = []  # parameters with their gradients
         self._bucket_entries = 0
         self._in_flight: tuple[list[Tensor], InFlight] | None = None  # the last bucket's parameters, and its mean
+        self._streams = ModelStreams(engine.device)  # autograd runs a gradient's hook on the stream of its layer
         self._has_unsent_sums = False
         self._into_deepspeeds_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         undo.enter_context(wrapped(optimizer, "reduce_independent_p_g_buckets_and_remove_grads", self._in_place_of_the_bucket))
@@ -105,21 +107,28 @@ class FlatGradients:
     def _take_the_gradient(self, parameter: Tensor) -> None:
         if parameter.grad is None:
             return
+        self._streams.note_the_current()
         self._bucket.append((parameter, parameter.grad.detach().reshape(-1)))
         self._bucket_entries += parameter.numel()
         self._has_unsent_sums = True
         parameter.grad = None
         if self._bucket_entries >= BUCKET_ENTRIES:
-            self._start_the_bucket()
+            with self._streams.joined():
+                self._start_the_bucket()
 
     def _start_the_bucket(self) -> None:
         self._finish_the_last_bucket()
         if not self._bucket:
             return
         inside = self._exchange.hosts.inside
-        flat = torch.cat([gradient for _, gradient in self._bucket]).to(self._sent_dtype)
-        self._in_flight = ([parameter for parameter, _ in self._bucket], inside.start_overlapping(inside.mean, flat[None]))
-        self._baseline.num_bytes += ring_bytes("all_reduce", flat.nbytes, flat.is_cuda)
+        if inside.size == 1:  # a mean would connect a communicator of one rank, which takes a GPU's memory
+            for parameter, gradient in self._bucket:
+                self._sums_of[parameter].add(parameter, gradient.to(self._sent_dtype))
+        else:
+            flat = torch.cat([gradient for _, gradient in self._bucket]).to(self._sent_dtype)
+            self._in_flight = ([parameter for parameter, _ in self._bucket], inside.start_overlapping(inside.mean, flat[None]))
+        num_bytes = self._bucket_entries * self._sent_dtype.itemsize
+        self._baseline.num_bytes += ring_bytes("all_reduce", num_bytes, self._engine.device.type == "cuda")
         self._bucket = []
         self._bucket_entries = 0
 
@@ -137,10 +146,10 @@ class FlatGradients:
     def _end_the_pass(self, epilogue: Callable[[], None]) -> None:
         for parameter in self._sums_of:  # ZeRO-1 with overlap_comm leaves out those that only earlier passes have used
             self._take_the_gradient(parameter)
-        self._start_the_bucket()
-        self._finish_the_last_bucket()
         sends = self._engine.is_gradient_accumulation_boundary()
-        with self._without_a_collective():
+        with self._streams.joined(), self._without_a_collective():
+            self._start_the_bucket()
+            self._finish_the_last_bucket()
             for sums in self._sums:
                 self._replay(sums.group, sums.take(sends))
             epilogue()
@@ -157,10 +166,13 @@ class FlatGradients:
 
     @contextmanager
     def _without_a_collective(self) -> Iterator[None]:
-        """Context in which DeepSpeed takes its buckets for reduced. Without ``reduce_scatter``, one function reduces them."""
+        """Context in which DeepSpeed takes its buckets for reduced. Without ``reduce_scatter``, one function reduces them.
+
+        With ``overlap_comm``, some versions would free a large gradient while their stream for reductions still copies it.
+        """
         optimizer = self._engine.optimizer
         as_it_is = wrapped(optimizer, "gradient_reduction_w_predivide", lambda _, bucket, dtype: bucket)
-        with replaced(optimizer, "reduce_scatter", False), as_it_is:
+        with replaced(optimizer, "reduce_scatter", False), replaced(optimizer, "overlap_comm", False), as_it_is:
             yield
 
     def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

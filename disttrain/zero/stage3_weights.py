@@ -8,7 +8,7 @@ persistent ones, go through ``all_gather``, which stays DeepSpeed's and exact.
 
 On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that a module waits only for its own
 weights, we have two other streams: one refreshes groups, and one gathers. Gathered weights get their memory from the computing
-stream, which can reuse it at once.
+stream, which can reuse it at once. A module that runs on another stream waits for the computing one.
 """
 
 from collections import deque
@@ -30,7 +30,7 @@ from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import send_exactly_
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries, whole_parameters
-from disttrain.zero.support import library, trains
+from disttrain.zero.support import gatherer_of, library, trains
 
 GROUP_ENTRIES = 2**28
 """A group ends once its parameters have so many entries."""
@@ -114,6 +114,7 @@ class Stage3Weights:
         for module in engine.module.modules():  # a program may call any of them directly
             undo.enter_context(module.register_forward_pre_hook(before, prepend=True))  # before DeepSpeed's
             undo.enter_context(module.register_forward_hook(after, always_call=True))
+        undo.enter_context(wrapped(gatherer_of(engine).param_coordinator, "fetch_sub_module", uncompiled(self._fetch)))
         undo.enter_context(wrapped(engine, "save_checkpoint", self._begin_anew))
         undo.enter_context(wrapped(engine, "load_checkpoint", self._begin_anew))
         if trains(engine):
@@ -125,7 +126,7 @@ class Stage3Weights:
         is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
         if not is_in_backward and (self._outermost is None or module is self._module):  # an interrupted pass has had no end
             self._outermost = module
-            self._computing = self._streams.current_stream()
+            self._computing = self._wait_for(self._computing)
             self._is_checked = False
 
     def _after_forward(self, module: nn.Module, *_: Any) -> None:
@@ -134,6 +135,7 @@ class Stage3Weights:
             self._computing.wait_stream(self._refreshing)  # the program may now write to the shards
 
     def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._computing = self._wait_for(self._computing)
         trained = [copy_group.weights for copy_group in self._copy_groups if copy_group.is_trained]
         while self._unrefreshed:  # otherwise the copy of an unused group would depend on what DeepSpeed has prefetched
             self._refresh_the_next()
@@ -151,6 +153,13 @@ class Stage3Weights:
         for copy_group in self._copy_groups:
             copy_group.weights.note_a_save()
         return save_or_load(*args, **kwargs)
+
+    def _wait_for(self, stream: Any) -> Any:
+        """Lets the current stream wait for another, and returns the current one."""
+        current = self._streams.current_stream()
+        if current != stream:
+            current.wait_stream(stream)
+        return current
 
     def _wait_for_our_streams(self) -> None:
         self._computing.wait_stream(self._refreshing)
@@ -181,6 +190,14 @@ class Stage3Weights:
 
     # --- gathering -----------------------------------------------------------------------------------------------------
 
+    def _fetch(self, fetch: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """Runs on a module's stream, in forward and in backward.
+
+        DeepSpeed's stream for gathers must not do the waiting: the host waits for that one, and could no longer run ahead.
+        """
+        fetch(*args, **kwargs)
+        self._wait_for(self._computing)
+
     def _all_gather_coalesced(self, parameters: Iterable[Any], safe_mode: bool = False, quantize: bool = False) -> _Gathering:
         if not self._is_checked:
             self._check()
@@ -206,12 +223,16 @@ class Stage3Weights:
             if others:
                 rows.append(self._exact_rows(others))
             self._exchange.gather_inside_(buffer, joined(rows))
-        return partial(self._take, copied + others, buffer, self._gathering.record_event())
+        return partial(self._take, copied + others, buffer, self._gathering.record_event(), self._computing)
 
-    def _take(self, parameters: Sequence[Any], buffer: Tensor, gathered: Any) -> list[Tensor]:
-        self._computing.wait_event(gathered)
-        with self._streams.stream(self._computing):
-            return whole_parameters(parameters, buffer)
+    def _take(self, parameters: Sequence[Any], buffer: Tensor, gathered: Any, allocating: Any) -> list[Tensor]:
+        """The buffer's memory is of the stream ``allocating``. An earlier pass on another stream may have prefetched it."""
+        allocating.wait_event(gathered)
+        with self._streams.stream(allocating):
+            wholes = whole_parameters(parameters, buffer)
+        if allocating != self._computing:
+            self._computing.wait_stream(allocating)
+        return wholes
 
     def _exact_rows(self, parameters: Sequence[Any]) -> Tensor:
         """Returns the bytes ``[H, n]`` of parameters that have no copy, from their owners."""

@@ -45,6 +45,7 @@ SEAMS_OF_FLAT_GROUPS = (
     "optimizer.gradient_accumulation_dtype",
     "optimizer.gradient_reduction_w_predivide",
     "optimizer.independent_gradient_partition_epilogue",
+    "optimizer.overlap_comm",
     "optimizer.params_in_partition",
     "optimizer.reduce_independent_p_g_buckets_and_remove_grads",
     "optimizer.reduce_scatter",
@@ -52,6 +53,7 @@ SEAMS_OF_FLAT_GROUPS = (
 )
 SEAMS_OF_STAGE_3_WEIGHTS = (
     "deepspeed.comm.allgather_fn",
+    "gatherer.param_coordinator.fetch_sub_module",
     "parameter.all_gather",
     "parameter.all_gather_coalesced",
     "parameter.ds_active_sub_modules",
@@ -89,6 +91,11 @@ def is_a_known_version() -> bool:
 def trains(engine: Any) -> bool:
     """Returns False for an engine without an optimizer, such as that of a frozen reference."""
     return engine.basic_optimizer is not None
+
+
+def gatherer_of(engine: Any) -> Any:
+    """Returns the object that gathers the parameters of ZeRO-3's modules. A frozen engine has it in place of an optimizer."""
+    return getattr(engine.optimizer, "parameter_offload", engine.optimizer)
 
 
 def refuse_other_strategies(config: StrategyConfig) -> None:
@@ -189,6 +196,12 @@ def _seams_of(engine: Any) -> tuple[str, ...]:
 def _look_up(seam: str, engine: Any) -> None:
     import deepspeed
 
-    roots = {"deepspeed": deepspeed, "engine": engine, "optimizer": engine.optimizer, "parameter": next(engine.parameters())}
+    roots = {
+        "deepspeed": deepspeed,
+        "engine": engine,
+        "gatherer": gatherer_of(engine),
+        "optimizer": engine.optimizer,
+        "parameter": next(engine.parameters()),
+    }
     root, *names = seam.split(".")
     reduce(getattr, names, roots[root])

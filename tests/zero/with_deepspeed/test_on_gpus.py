@@ -6,6 +6,8 @@ import pytest
 
 from simulations.benchmarks.gpu_step.case import TORCH, Case
 from simulations.benchmarks.gpu_step.client import measure, sanitize
+from tests.zero.with_deepspeed import second_streams
+from tests.zero.with_deepspeed.second_streams import small_blocks, with_a_second_stream
 
 ZERO = Case(gpus=2, strategy="quantized", sharded=True, full_shard=True, zero=3, kernels=True, clips=True)
 WITHOUT_OVERLAP = {"zero_settings": {"overlap_comm": False}}
@@ -19,17 +21,11 @@ CASES = {
 }
 
 
-def small_blocks():
-    from disttrain.zero import flat_gradients, stage3_weights
-
-    flat_gradients.BUCKET_ENTRIES = stage3_weights.GROUP_ENTRIES = 2**20
-
-
 def nobody_waits_for_a_gather():
     from disttrain.zero.stage3_shards import whole_parameters
     from disttrain.zero.stage3_weights import Stage3Weights
 
-    Stage3Weights._take = lambda _, parameters, buffer, gathered: whole_parameters(parameters, buffer)
+    Stage3Weights._take = lambda _, parameters, buffer, *__: whole_parameters(parameters, buffer)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (len(name) > 7)) for name in CASES])
@@ -37,6 +33,25 @@ def test_the_streams_have_no_race(name):
     check = sanitize(CASES[name], small_blocks)
     assert any(place.startswith("zero/") for place in check.places)
     assert not check.races
+
+
+@pytest.mark.parametrize(
+    ("name", "use"),
+    [
+        ("stage 3", second_streams.for_a_module),
+        ("stage 2", second_streams.for_some_gradients),
+        pytest.param("stage 3", second_streams.for_every_other_pass, marks=pytest.mark.slow),
+        pytest.param("stage 3 without a copy", second_streams.for_a_module, marks=pytest.mark.slow),
+        pytest.param("stage 2 without overlap", second_streams.for_some_gradients, marks=pytest.mark.slow),
+        pytest.param("stage 1", second_streams.for_some_gradients, marks=pytest.mark.slow),
+    ],
+)
+def test_a_models_second_stream_has_no_race(name, use):
+    assert not sanitize(CASES[name], with_a_second_stream(use)).races
+
+
+def test_with_one_gpu_in_each_host_no_communicator_has_a_single_rank():
+    assert {each.size for each in measure(replace(ZERO, zero=2, gpus=1), [10]).communicators} == {2}
 
 
 @pytest.mark.slow
