@@ -22,10 +22,12 @@ from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.worlds.world import InFlight
+from disttrain.zero.accumulated import AccumulatedGradients
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.flat_groups import FlatGroup
+from disttrain.zero.flat_sums import HostSums
 from disttrain.zero.streams import ModelStreams
-from disttrain.zero.support import library
+from disttrain.zero.support import library, refuse_lost_passes
 
 BUCKET_ENTRIES = 2**26
 """So many entries of gradients are added inside the host at a time, while backward computes the next ones."""
@@ -33,43 +35,6 @@ NO_LAST_PASS = (
     "DeepSpeed is about to step with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call engine.set_gradient_accumulation_boundary(True) before that pass, and not after it"
 )
-
-
-class _HostSums:
-    """This host's part of the mean gradient, for the rows of a flat group that this process handles."""
-
-    def __init__(self, group: FlatGroup, exchange: FullShard, dtype: torch.dtype) -> None:
-        self.group = group
-        self._exchange = exchange
-        self._like = group.buffer.new_empty(0, dtype=dtype)
-        self._gradient_bucket = exchange.gradient_bucket(group.rows(), self._like)
-        self._own: Tensor | None = None  # [width], of this pass
-        self._others: Tensor | None = None  # [H - 1, width], of this step
-
-    def allocate(self) -> tuple[Tensor, Tensor]:
-        if self._own is None:
-            self._own = self._like.new_zeros(self.group.width)
-        if self._others is None:
-            self._others = self._like.new_zeros(self._exchange.hosts.num_hosts - 1, self.group.width)
-        return self._own, self._others
-
-    def add(self, parameter: Tensor, hosts_mean: Tensor) -> None:
-        hosts = self._exchange.hosts
-        for _, entries, host, columns in self.group.slices[parameter]:
-            own, others = self.allocate()
-            row = own if host == hosts.host else others[hosts.other_hosts.index(host)]
-            row[columns].add_(hosts_mean[entries], alpha=1 / hosts.num_hosts)
-
-    def take(self, sends: bool) -> Tensor:
-        """Returns the own partition's sum since the last call. If it ``sends``, that includes the other hosts' whole step."""
-        own, others = self.allocate()
-        self._own = None
-        if sends:
-            self._others = None
-            self._exchange.hosts.across.run(
-                partial(self._gradient_bucket.add_received_, own, others, self._exchange.present_scale())
-            )
-        return own
 
 
 class FlatGradients:
@@ -85,14 +50,18 @@ class FlatGradients:
         self._sent_dtype = optimizer.communication_data_type
         self._prove(groups[0].own.to(self._sent_dtype))
         dtype = torch.promote_types(self._sent_dtype, optimizer.gradient_accumulation_dtype)
-        self._sums = [_HostSums(group, exchange, dtype) for group in groups]
+        self._sums = [HostSums(group, exchange, dtype, engine.is_gradient_accumulation_boundary) for group in groups]
         self._sums_of = {parameter: sums for sums in self._sums for parameter in sums.group.slices}
-        self.sums_bytes = sum(group.copy.numel() for group in groups) * dtype.itemsize
+        accumulates = engine.zero_optimization_stage() == 2 and engine.gradient_accumulation_steps() > 1  # ZeRO-1 does in .grad
+        self.sums_bytes = sum(sums.nbytes(accumulates) for sums in self._sums)
         self._bucket: list[tuple[Tensor, Tensor]] = []  # parameters with their gradients
         self._bucket_entries = 0
         self._in_flight: tuple[list[Tensor], InFlight] | None = None  # the last bucket's parameters, and its mean
         self._streams = ModelStreams(engine.device)  # autograd runs a gradient's hook on the stream of its layer
         self._has_unsent_sums = False
+        self._passes = 0  # that have ended since sums were last sent
+        self._accumulated = AccumulatedGradients(optimizer)
+        self._while_waiting = undo.enter_context(ExitStack())
         self._into_deepspeeds_bucket = optimizer.reduce_independent_p_g_buckets_and_remove_grads
         undo.enter_context(wrapped(optimizer, "reduce_independent_p_g_buckets_and_remove_grads", self._in_place_of_the_bucket))
         undo.enter_context(wrapped(optimizer, "independent_gradient_partition_epilogue", self._end_the_pass))
@@ -107,6 +76,7 @@ class FlatGradients:
     def _take_the_gradient(self, parameter: Tensor) -> None:
         if parameter.grad is None:
             return
+        self._drop_what_the_loop_has_dropped()
         self._streams.note_the_current()
         self._bucket.append((parameter, parameter.grad.detach().reshape(-1)))
         self._bucket_entries += parameter.numel()
@@ -144,34 +114,56 @@ class FlatGradients:
     # --- between the hosts, and back into DeepSpeed --------------------------------------------------------------------
 
     def _end_the_pass(self, epilogue: Callable[[], None]) -> None:
+        self._drop_what_the_loop_has_dropped()
         for parameter in self._sums_of:  # ZeRO-1 with overlap_comm leaves out those that only earlier passes have used
             self._take_the_gradient(parameter)
         sends = self._engine.is_gradient_accumulation_boundary()
-        with self._streams.joined(), self._without_a_collective():
+        self._passes += 1
+        with ending_with_the_message():
+            refuse_lost_passes(self._engine, self._passes)  # a loop may name the last pass itself, whatever the config says
+        with self._streams.joined():
             self._start_the_bucket()
             self._finish_the_last_bucket()
-            for sums in self._sums:
-                self._replay(sums.group, sums.take(sends))
-            epilogue()
-        if sends:
-            self._has_unsent_sums = False
-            entries = sum(sums.group.buffer.numel() for sums in self._sums)
-            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
+            self._replay(epilogue, sends)
+        if not sends:
+            self._wait_for_the_last_pass()
+            return
+        self._stop_waiting()
+        self._has_unsent_sums = False
+        entries = sum(sums.group.buffer.numel() for sums in self._sums)
+        self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
 
-    def _replay(self, group: FlatGroup, own: Tensor) -> None:
+    def _replay(self, epilogue: Callable[[], None], sends: bool) -> None:
+        headroom = self._headroom() if sends else 1
+        with self._without_a_collective(headroom):
+            for sums in self._sums:
+                self._replay_a_group(sums.group, sums.take(sends), headroom)
+            epilogue()
+
+    def _replay_a_group(self, group: FlatGroup, own: Tensor, headroom: int) -> None:
+        if headroom > 1:
+            own.div_(headroom)
         for parameter, entries, _, columns in group.slices_for(self._exchange.hosts.host):
             parameter.grad = torch.zeros_like(parameter)
             parameter.grad.view(-1)[entries] = own[columns]
             self._into_deepspeeds_bucket(parameter, group.index)
 
+    def _headroom(self) -> int:
+        """Returns a power of two, by which a step's sum is divided so that it fits into a gradient as each of its passes does.
+
+        DeepSpeed may add gradients in fp16 to sums in float32. Those can exceed the range of fp16.
+        """
+        adds_in_float32 = self._engine.optimizer.gradient_accumulation_dtype == torch.float32
+        return 1 << (self._passes - 1).bit_length() if self._engine.fp16_enabled() and adds_in_float32 else 1
+
     @contextmanager
-    def _without_a_collective(self) -> Iterator[None]:
+    def _without_a_collective(self, headroom: int = 1) -> Iterator[None]:
         """Context in which DeepSpeed takes its buckets for reduced. Without ``reduce_scatter``, one function reduces them.
 
         With ``overlap_comm``, some versions would free a large gradient while their stream for reductions still copies it.
         """
         optimizer = self._engine.optimizer
-        as_it_is = wrapped(optimizer, "gradient_reduction_w_predivide", lambda _, bucket, dtype: bucket)
+        as_it_is = wrapped(optimizer, "gradient_reduction_w_predivide", lambda _, bucket, dtype: _times(bucket, headroom))
         with replaced(optimizer, "reduce_scatter", False), replaced(optimizer, "overlap_comm", False), as_it_is:
             yield
 
@@ -180,6 +172,42 @@ class FlatGradients:
             with ending_with_the_message():
                 raise UserError(NO_LAST_PASS)
         return step(*args, **kwargs)
+
+    # --- between the passes of a step. No zero_grad reaches DeepSpeed's sums there, so none reaches ours ----------------
+
+    def _wait_for_the_last_pass(self) -> None:
+        """Lets ``safe_get_full_grad`` and ``safe_set_full_grad`` include our sums. Loading a checkpoint replaces their seams."""
+        self._accumulated.note()
+        if self._passes > 1 or self._engine.zero_use_cpu_optimizer():  # they do not reach DeepSpeed's offloaded sums either
+            return
+        for parameter in self._sums_of:
+            self._while_waiting.enter_context(wrapped(parameter, "get_full_hp_grad", partial(self._get_full, parameter)))
+            self._while_waiting.enter_context(wrapped(parameter, "set_full_hp_grad", partial(self._set_full, parameter)))
+
+    def _stop_waiting(self) -> None:
+        self._while_waiting.close()
+        self._passes = 0
+
+    def _drop_what_the_loop_has_dropped(self) -> None:
+        if self._accumulated.check():
+            self._stop_waiting()
+            for sums in self._sums:
+                sums.drop()
+
+    def _get_full(self, parameter: Tensor, get: Callable[[], Tensor]) -> Tensor:
+        from deepspeed import comm
+
+        gradient = get()
+        waiting = gradient.new_zeros(gradient.numel())
+        for entries, sums in self._sums_of[parameter].parts_of(parameter):
+            waiting[entries] = sums
+        comm.all_reduce(waiting, group=self._engine.optimizer.dp_process_group)
+        return gradient + waiting.view_as(gradient)
+
+    def _set_full(self, parameter: Tensor, set_: Callable[[Tensor], None], value: Tensor) -> None:
+        set_(value)
+        for _, sums in self._sums_of[parameter].parts_of(parameter):
+            sums.zero_()
 
     # --- the proof -----------------------------------------------------------------------------------------------------
 
@@ -204,3 +232,12 @@ class FlatGradients:
         get_accelerator().synchronize()  # under overlap_comm, DeepSpeed reduces on a stream of its own
         self._engine.optimizer.average_tensor(bucket, bucket.dtype)
         get_accelerator().synchronize()
+
+
+def _times(bucket: Tensor, factor: int) -> Tensor:
+    """Multiplies a bucket in place. A version of DeepSpeed that adds in float32 takes the returned product instead."""
+    if factor == 1:
+        return bucket
+    product = bucket.float().mul_(factor)
+    bucket.mul_(factor)
+    return product

@@ -14,9 +14,12 @@ from disttrain.strategies.every_step import keeps_a_full_shard
 OLDEST = "0.18.4"
 NEWEST = "0.20.4"
 """The versions that the tests run."""
+LOSES_PASSES = "0.17.6"
+ACCUMULATES_AGAIN = "0.18.3"
+"""From the first of these versions until before the second, ZeRO-2 without offloading keeps only a step's last pass."""
 ACCUMULATES_WITH_OFFLOADING = "0.19.0"
 """Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request
-7967). The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch."""
+7967). It keeps only the last if its config has one pass, and the loop makes more."""
 PAGE = "docs/deepspeed.md#what-is-refused"
 
 SUPPORTED_SETTINGS = {
@@ -39,6 +42,7 @@ SEAMS_OF_ALL = ("deepspeed.comm.comm.cdb", "engine.allreduce_gradients", "engine
 SEAMS_OF_FLAT_GROUPS = (
     "deepspeed.runtime.zero.stage_1_and_2.all_gather_dp_groups",
     "optimizer.average_tensor",
+    "optimizer.averaged_gradients",
     "optimizer.bit16_groups",
     "optimizer.bit16_groups_flat",
     "optimizer.communication_data_type",
@@ -65,10 +69,15 @@ SEAMS_OF_STAGE_3_WEIGHTS = (
 SEAMS_OF_STAGE_3_GRADIENTS = (
     "deepspeed.runtime.zero.stage3.reduce_scatter_coalesced",
     f"optimizer.{AVERAGE_AND_SCATTER}",
+    "optimizer.averaged_gradients",
     "optimizer.communication_data_type",
     "optimizer.fp16_groups",
+    "optimizer.get_fp32_grad_for_param",
     "optimizer.independent_gradient_partition_epilogue",
+    "optimizer.micro_step_id",
     "optimizer.partition_grads",
+    "optimizer.set_fp32_grad_for_param",
+    "optimizer.set_local_grad_for_param",
 )
 
 
@@ -116,6 +125,7 @@ def refuse_what_needs_a_driver(joins: bool, has_an_optimizer: bool) -> None:
 def refuse_unsupported(engine: Any, keeps_a_copy: bool) -> None:
     """Raises a UserError that names the first setting which is not supported, or a function that this version lacks."""
     try:
+        refuse_lost_passes(engine, engine.gradient_accumulation_steps())
         refusal = next(_refusals(engine, keeps_a_copy), None)
         for seam in _seams_of(engine) if refusal is None else ():
             _look_up(seam, engine)
@@ -125,6 +135,24 @@ def refuse_unsupported(engine: Any, keeps_a_copy: bool) -> None:
     if refusal is not None:
         what, way_out = refusal
         raise UserError(f"DeepSpeed's {what} is not supported: {way_out}, or use the strategy ddp. See {PAGE}")
+
+
+def refuse_lost_passes(engine: Any, passes: int) -> None:
+    """Refuses a step of so many ``passes`` if DeepSpeed itself would lose the gradients of some.
+
+    The other hosts' sums all arrive in the last pass, so each partition would lose another part of the batch.
+    """
+    if passes == 1 or engine.zero_optimization_stage() != 2:
+        return
+    if engine.zero_use_cpu_optimizer():
+        case, mended = "stage 2 with offload_optimizer", ACCUMULATES_WITH_OFFLOADING
+        loses = installed_version() < mended and (passes > 2 or engine.gradient_accumulation_steps() == 1)
+    else:
+        case, mended = "stage 2", ACCUMULATES_AGAIN
+        loses = LOSES_PASSES <= installed_version() < mended
+    if loses:
+        raise UserError(f"under {case}, {library()} loses gradients if a step has {passes} passes, also without disttrain: "
+                        f"install DeepSpeed {mended} or newer, or set the stage to 1 or 3. See {PAGE}")  # fmt: skip
 
 
 def _refusals(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
@@ -166,9 +194,6 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
     model_dtype, accumulation_dtype = engine.get_data_types()
     if engine.zero_optimization_stage() == 1 and model_dtype != accumulation_dtype:
         yield "data_types.grad_accum_dtype under stage 1", "set the stage to 2"
-    if _loses_passes(engine):
-        what = "offload_optimizer under stage 2, where this version loses all but two passes of a step,"
-        yield what, f"install DeepSpeed {ACCUMULATES_WITH_OFFLOADING} or newer"
     is_set = {
         "compile.deepcompile": config.compile_config.deepcompile,
         "gradient_predivide_factor": config.gradient_predivide_factor != 1.0,
@@ -179,12 +204,6 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
     yield from ((name, "remove that setting") for name in is_set if is_set[name])
     if "Muon" in type(engine.basic_optimizer).__name__:
         yield "Muon", "use an optimizer that treats each entry by itself, such as AdamW"
-
-
-def _loses_passes(engine: Any) -> bool:
-    if engine.zero_optimization_stage() != 2 or installed_version() >= ACCUMULATES_WITH_OFFLOADING:
-        return False
-    return bool(engine.zero_use_cpu_optimizer() and engine.gradient_accumulation_steps() > 2)
 
 
 def _seams_of(engine: Any) -> tuple[str, ...]:

@@ -46,6 +46,9 @@ class HostGroups:
         This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
         memory. Allocating them would fragment a GPU's memory.
         """
+        if buffer.dtype == torch.float16 and factor < 1:  # the sum may overflow where the mean does not
+            buffer.mul_(factor)
+            factor = 1.0
         others = buffer[: self.num_hosts - 1]
         sums = [*others[: self.host], own, *others[self.host :]]
         for total, rows in zip(sums, buffer.split(self.per_host), strict=True):

@@ -36,6 +36,7 @@ class ZeroHabits(NamedTuple):
 
 
 OFFLOAD = ("offload_optimizer", {"device": "cpu"})
+IN_FLOAT32 = ("data_types", {"grad_accum_dtype": "fp32"})
 
 
 def connect(per_host):

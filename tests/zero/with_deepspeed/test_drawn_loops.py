@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
 from disttrain.zero.support import ACCUMULATES_WITH_OFFLOADING, NEWEST, installed_version
 from tests.full_shard.loops import EXACT
-from tests.zero.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
+from tests.zero.with_deepspeed.loops import IN_FLOAT32, OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
 
 STEPS = 4
 TOLERANCES = {"fp32": 1e-4, "fp16": 4e-3, "bf16": 3e-2}
@@ -20,7 +20,6 @@ STRATEGIES = [
 ]
 OVERLAP = ("overlap_comm", True)
 ROUND_ROBIN = ("round_robin_gradients", True)
-IN_FLOAT32 = ("data_types", {"grad_accum_dtype": "fp32"})
 OF_ALL_STAGES = [OFFLOAD, OVERLAP, ("overlap_comm", False), ("reduce_bucket_size", 1000), ("reduce_bucket_size", 10**6)]
 OF_FLAT_GROUPS = [
     ROUND_ROBIN,

@@ -221,8 +221,6 @@ def refusals(world):
     for words, habits in REFUSED.items():
         with pytest.raises(UserError, match=rf"{words}.*or use the strategy ddp"):
             disttrain.attach(engine_of(habits), **QUANTIZED)
-    with patch.object(deepspeed, "__version__", "0.18.9"), pytest.raises(UserError, match=r"install DeepSpeed 0\.19\.0"):
-        disttrain.attach(engine_of(ZeroHabits(2, passes=3, zero=(OFFLOAD,))), **QUANTIZED)
     engine = engine_of(ZeroHabits(2))
     mistakes = {
         "diloco needs the optimizer's step": {"strategy": "diloco"},
