@@ -29,6 +29,8 @@ test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 # The route for ZeRO, with real DeepSpeed on CPUs. It stays outside .venv too. `DEEPSPEED=0.19.9` tries another version.
 OLDEST_DEEPSPEED := 0.18.4
 NEWEST_DEEPSPEED := 0.20.4
+# Its streams and its way to accumulate have changed between these, and both ends have waits that hide a race.
+MIDDLE_DEEPSPEEDS := 0.18.9 0.19.9
 DEEPSPEED ?= $(NEWEST_DEEPSPEED)
 test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
 	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/zero/with_deepspeed/test_*.py
@@ -36,6 +38,9 @@ test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
 test-slow-deepspeed:
 	$(MAKE) test-deepspeed DEEPSPEED=$(OLDEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
 	$(MAKE) test-deepspeed DEEPSPEED=$(NEWEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
+	for version in $(MIDDLE_DEEPSPEEDS); do \
+		$(MAKE) test-deepspeed DEEPSPEED=$$version OPTIONS='-m "" -k "on_gpus or accumulation or fp16"' || exit 1; \
+	done
 
 # Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
 # The newest torch also runs DeepSpeed, and the Triton that it brings. Each part runs even if an earlier one has failed.

@@ -53,6 +53,8 @@ def for_a_module(engine, side):
 
 
 def for_every_other_pass(engine, side):
+    """The passes end after the embedding. So the step, on the first stream, must bring the other weights' copy up to date."""
+    wrap(engine.module, "forward", lambda _, x: engine.module.embed_tokens(x))
     numbers = count()
     wrap(engine, "forward", lambda forward, x: _forward_on(side, forward, x) if next(numbers) % 2 else forward(x))
 

@@ -22,7 +22,7 @@ def distance(ours, expected):
 
 
 def unclipped(stage, precision="fp32", passes=PASSES, zero=(), others=()):
-    """Each parameter divides among the processes, as ``safe_set_full_grad`` needs it under ZeRO-3, except for the last."""
+    """The blocks' parameters divide among the processes, as ``safe_set_full_grad`` needs it under ZeRO-3."""
     return ZeroHabits(stage, precision, 48, passes, zero=zero, others=(("gradient_clipping", 0.0), *others))
 
 
@@ -142,6 +142,30 @@ def test_a_write_that_cannot_reach_the_other_hosts_sums_is_refused(workers):
     workers(2, with_other_writes)
 
 
+def with_a_late_boundary(world, stage):
+    connect(2)
+    ends = []
+    for settings in (None, EXACT)[stage < 3 :]:
+        loop = ZeroLoop(settings, ZeroHabits(stage, "fp32", passes=2))
+        loop.engine.set_gradient_accumulation_boundary(False)
+        loop.a_pass(0, 0)
+        loop.engine.optimizer.zero_grad()
+        loop.a_pass(0, 1)
+        loop.engine.set_gradient_accumulation_boundary(True)
+        try:
+            loop.engine.step()
+        except UserError as error:
+            return str(error)
+        ends.append(loop.masters())
+    torch.testing.assert_close(*ends)
+    return ""
+
+
+def test_no_step_lacks_the_other_hosts_sums_or_has_dropped_ones(workers):
+    assert workers(4, with_a_late_boundary, 3) == [""] * 4
+    assert all("set_gradient_accumulation_boundary(True) before" in each for each in workers(4, with_a_late_boundary, 2))
+
+
 # --- rounding ----------------------------------------------------------------------------------------------------------------
 
 
@@ -225,8 +249,7 @@ def losses_and_refusals(world):
         try:
             update(EXACT, habits, passes)
         except UserError as error:
-            assert "loses gradients" in str(error)
-            return True
+            return "loses gradients" in str(error)
         return False
 
     connect(1)

@@ -140,30 +140,6 @@ def test_unused_parameters_stay_and_values_that_are_not_finite_spoil_nothing(wor
         assert unchanged == [f"blocks.{block}.experts.0.{name}" for block in range(3) for name in ("weight", "bias")]
 
 
-def with_a_late_boundary(world, stage):
-    connect(2)
-    ends = []
-    for settings in (None, EXACT)[stage < 3 :]:
-        loop = ZeroLoop(settings, ZeroHabits(stage, "fp32", passes=2))
-        loop.engine.set_gradient_accumulation_boundary(False)
-        loop.a_pass(0, 0)
-        loop.engine.optimizer.zero_grad()
-        loop.a_pass(0, 1)
-        loop.engine.set_gradient_accumulation_boundary(True)
-        try:
-            loop.engine.step()
-        except UserError as error:
-            return str(error)
-        ends.append(loop.masters())
-    torch.testing.assert_close(*ends)
-    return ""
-
-
-def test_no_step_lacks_the_other_hosts_sums_or_has_dropped_ones(workers):
-    assert workers(4, with_a_late_boundary, 3) == [""] * 4
-    assert all("set_gradient_accumulation_boundary(True) before" in each for each in workers(4, with_a_late_boundary, 2))
-
-
 def with_other_settings(world):
     connect(2)
     offloading = ZeroHabits(3, "fp32", zero=(OFFLOAD, ("offload_param", {"device": "cpu"})))
