@@ -40,6 +40,10 @@ def row_of(
     return tuple(Shard(*each) for each in zip(names, shapes, (size.numel() for size in sizes), dtypes, strict=True))
 
 
+def reduces_in_fp16(fsdp_group: FSDPGroup) -> bool:
+    return any(each.sharded.requires_grad and each.reduced_dtype == torch.float16 for each in fsdp_group.parameters)
+
+
 def gathers_plain_tensors(fsdp_group: FSDPGroup) -> bool:
     return all(parameter.is_plain for parameter in fsdp_group.parameters)
 

@@ -47,6 +47,7 @@ LAST_PASS_UNKNOWN = (
     "the last pass of a step is not known. To send them once, call model.set_requires_all_reduce(False) before the earlier "
     "passes, and (True) before the last"
 )
+IN_FP16 = "their sum could overflow in fp16. To send them once, give the MixedPrecisionPolicy reduce_dtype=torch.float32"
 NO_LAST_PASS = (
     "the optimizer has stepped with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call model.set_requires_all_reduce(True) and model.set_is_last_backward(True) before that pass"
@@ -184,9 +185,12 @@ class FullShardRoute(GradientRoute):
             self._passes = self._passes + 1 if accumulates else 1
         loop = self._loop
         is_last = fsdp_group.is_in_a_last_pass and (loop is None or (loop.completes and not loop.accumulates()))
-        return not is_last and self._may_defer()
+        return not is_last and self._may_defer(fsdp_group)
 
-    def _may_defer(self) -> bool:
+    def _may_defer(self, reduced: FSDPGroup) -> bool:
+        if self._can_defer is not False and fsdp.reduces_in_fp16(reduced):  # all passes' sum would have to fit into one's buffer
+            self._first.log_once(EACH_PASS.format(reason=IN_FP16))
+            self._can_defer = False
         if self._can_defer is None:
             parameters = [each for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters]
             entries = sum(each.padded_size.numel() for each in parameters if each.sharded.requires_grad)
