@@ -36,6 +36,7 @@ class AttachedEngine:
 
     description = ""
     _flat_weights: FlatWeights | None = None
+    _flat_gradients: FlatGradients | None = None
 
     def __init__(self, engine: Any, exchange: FullShard | None, account: ZeroAccount) -> None:
         self._engine = engine
@@ -71,13 +72,16 @@ class AttachedEngine:
         what = "" if are_as_expected else "it lays out the partitions in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", library(), what)
         self._flat_weights = FlatWeights(engine, groups, exchange, baseline, undo)
-        gradients = FlatGradients(engine, groups, exchange, baseline, undo)
+        self._flat_gradients = FlatGradients(engine, groups, exchange, baseline, undo)
+        size = readable_bytes(self._flat_gradients.sums_bytes)
         return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {exchange.how_weights_travel}. The "
-                f"host's sums of the gradients take {readable_bytes(gradients.sums_bytes)} in each process")  # fmt: skip
+                f"host's sums of the gradients take {size} in each process")  # fmt: skip
 
     def _before_forward(self, *_: Any) -> None:
         if torch.is_grad_enabled():
             self._account.before_pass()
+        if self._flat_gradients is not None:
+            self._flat_gradients.before_forward()
 
     def _step(self, step: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """A loop may call it after every pass. The optimizer steps only after a step's last."""

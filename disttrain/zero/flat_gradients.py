@@ -35,6 +35,10 @@ NO_LAST_PASS = (
     "DeepSpeed is about to step with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call engine.set_gradient_accumulation_boundary(True) before that pass, and not after it"
 )
+UNFINISHED_PASS = (
+    "an earlier backward pass has not reached its end, as after an error, and a part of its gradients cannot be discarded. "
+    "DeepSpeed alone fails here too: let such an error end the program, and resume from a checkpoint"
+)
 
 
 class FlatGradients:
@@ -52,12 +56,14 @@ class FlatGradients:
         dtype = torch.promote_types(self._sent_dtype, optimizer.gradient_accumulation_dtype)
         self._sums = [HostSums(group, exchange, dtype, engine.is_gradient_accumulation_boundary) for group in groups]
         self._sums_of = {parameter: sums for sums in self._sums for parameter in sums.group.slices}
-        accumulates = engine.zero_optimization_stage() == 2 and engine.gradient_accumulation_steps() > 1  # ZeRO-1 does in .grad
+        accumulates = engine.zero_optimization_stage() == 2 and engine.gradient_accumulation_steps() > 1
         self.sums_bytes = sum(sums.nbytes(accumulates) for sums in self._sums)
         self._bucket: list[tuple[Tensor, Tensor]] = []  # parameters with their gradients
         self._bucket_entries = 0
         self._in_flight: tuple[list[Tensor], InFlight] | None = None  # the last bucket's parameters, and its mean
         self._streams = ModelStreams(engine.device)  # autograd runs a gradient's hook on the stream of its layer
+        self._taken: set[Tensor] = set()  # the parameters that have had a gradient in this pass
+        self._left_over: set[Tensor] = set()  # those of a pass that has had no end
         self._has_unsent_sums = False
         self._passes = 0  # that have ended since sums were last sent
         self._accumulated = AccumulatedGradients(optimizer)
@@ -69,6 +75,10 @@ class FlatGradients:
 
     # --- inside the host -----------------------------------------------------------------------------------------------
 
+    def before_forward(self) -> None:
+        if torch._C._current_graph_task_id() < 0:  # activation checkpoints repeat a forward pass during backward
+            self._left_over = set(self._taken)
+
     def _in_place_of_the_bucket(self, _: Any, parameter: Tensor, group_index: int) -> None:
         if getattr(parameter, "ds_grad_is_ready", True):  # DeepSpeed's tiled layers add to a gradient several times
             self._take_the_gradient(parameter)
@@ -76,6 +86,10 @@ class FlatGradients:
     def _take_the_gradient(self, parameter: Tensor) -> None:
         if parameter.grad is None:
             return
+        if parameter in self._left_over:
+            with ending_with_the_message():
+                raise UserError(UNFINISHED_PASS)
+        self._taken.add(parameter)
         self._drop_what_the_loop_has_dropped()
         self._streams.note_the_current()
         self._bucket.append((parameter, parameter.grad.detach().reshape(-1)))
@@ -117,6 +131,8 @@ class FlatGradients:
         self._drop_what_the_loop_has_dropped()
         for parameter in self._sums_of:  # ZeRO-1 with overlap_comm leaves out those that only earlier passes have used
             self._take_the_gradient(parameter)
+        self._taken.clear()
+        self._left_over.clear()
         sends = self._engine.is_gradient_accumulation_boundary()
         self._passes += 1
         with ending_with_the_message():
@@ -173,10 +189,13 @@ class FlatGradients:
                 raise UserError(NO_LAST_PASS)
         return step(*args, **kwargs)
 
-    # --- between the passes of a step. No zero_grad reaches DeepSpeed's sums there, so none reaches ours ----------------
+    # --- between the passes of a step. There, no zero_grad reaches the sums of ZeRO-2, so none reaches ours -------------
 
     def _wait_for_the_last_pass(self) -> None:
-        """Lets ``safe_get_full_grad`` and ``safe_set_full_grad`` include our sums. Loading a checkpoint replaces their seams."""
+        """Lets ``safe_get_full_grad`` and ``safe_set_full_grad`` include our sums.
+
+        Their seams are wrapped anew in each step, because loading a checkpoint replaces them.
+        """
         self._accumulated.note()
         if self._passes > 1 or self._engine.zero_use_cpu_optimizer():  # they do not reach DeepSpeed's offloaded sums either
             return

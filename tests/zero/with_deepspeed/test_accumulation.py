@@ -142,6 +142,24 @@ def test_a_write_that_cannot_reach_the_other_hosts_sums_is_refused(workers):
     workers(2, with_other_writes)
 
 
+def after_an_error_in_backward(world):
+    def run_out_of_memory(_):
+        raise MemoryError
+
+    connect(1)
+    for settings, error, words in [(None, AssertionError, "already been reduced"), (QUANTIZED, UserError, "not reached its end")]:
+        loop = ZeroLoop(settings, unclipped(2, passes=1))
+        with loop.model.first.weight.register_hook(run_out_of_memory), pytest.raises(MemoryError):
+            loop.a_pass(0, 0)
+        loop.engine.zero_grad()
+        with pytest.raises(error, match=words):
+            loop.a_pass(0, 0)
+
+
+def test_half_a_pass_that_deepspeed_cannot_discard_does_not_get_into_a_step(workers):
+    workers(2, after_an_error_in_backward)
+
+
 def with_a_late_boundary(world, stage):
     connect(2)
     ends = []
