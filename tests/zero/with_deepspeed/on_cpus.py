@@ -10,6 +10,8 @@ import torch
 deepspeed.ops.__compatible_ops__ = {"deepspeed_shm_comm": False}  # its extension for shared memory would be compiled first
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, any CPU computes in it
 deepspeed.utils.logger.setLevel("ERROR")
+if deepspeed.__version__.startswith("0.18."):  # with free memory, the last of these make flat groups that gloo cannot write to
+    deepspeed.get_accelerator().available_memory = lambda *_: 0
 
 
 def let_trainers_take_cpus_for_gpus():
