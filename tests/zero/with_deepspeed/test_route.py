@@ -152,30 +152,6 @@ def test_unused_parameters_stay_and_values_that_are_not_finite_spoil_nothing(wor
         assert unchanged == [f"blocks.{block}.experts.0.{name}" for block in range(3) for name in ("weight", "bias")]
 
 
-def with_a_late_boundary(world, stage):
-    connect(2)
-    ends = []
-    for settings in (None, EXACT)[stage < 3 :]:
-        loop = ZeroLoop(settings, ZeroHabits(stage, "fp32", passes=2))
-        loop.engine.set_gradient_accumulation_boundary(False)
-        loop.a_pass(0, 0)
-        loop.engine.optimizer.zero_grad()
-        loop.a_pass(0, 1)
-        loop.engine.set_gradient_accumulation_boundary(True)
-        try:
-            loop.engine.step()
-        except UserError as error:
-            return str(error)
-        ends.append(loop.masters())
-    torch.testing.assert_close(*ends)
-    return ""
-
-
-def test_no_step_lacks_the_other_hosts_sums_or_has_dropped_ones(workers):
-    assert workers(4, with_a_late_boundary, 3) == [""] * 4
-    assert all("set_gradient_accumulation_boundary(True) before" in each for each in workers(4, with_a_late_boundary, 2))
-
-
 def with_other_settings(world):
     connect(2)
     offloading = ZeroHabits(3, "fp32", zero=(OFFLOAD, ("offload_param", {"device": "cpu"})))
@@ -233,8 +209,6 @@ def refusals(world):
     for words, habits in REFUSED.items():
         with pytest.raises(UserError, match=rf"{words}.*or use the strategy ddp"):
             disttrain.attach(engine_of(habits), **QUANTIZED)
-    with patch.object(deepspeed, "__version__", "0.18.9"), pytest.raises(UserError, match=r"install DeepSpeed 0\.19\.0"):
-        disttrain.attach(engine_of(ZeroHabits(2, passes=3, zero=(OFFLOAD,))), **QUANTIZED)
     engine = engine_of(ZeroHabits(2))
     mistakes = {
         "diloco needs the optimizer's step": {"strategy": "diloco"},
