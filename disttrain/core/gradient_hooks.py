@@ -1,4 +1,4 @@
-"""Calls a method whenever backward has added to a parameter's gradient."""
+"""Calls a method whenever backward adds to a parameter's gradient."""
 
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -7,15 +7,26 @@ from typing import Any
 from weakref import WeakMethod
 
 from torch import Tensor
+from torch.utils.hooks import unserializable_hook
+
+
+def before_each_gradient(parameters: Iterable[Tensor], method: Callable[[], None], undo: ExitStack) -> None:
+    """Calls the bound ``method`` before autograd adds to a gradient, until ``undo`` is closed."""
+    hook = unserializable_hook(partial(_call_without_arguments, WeakMethod(method)))  # type: ignore[no-untyped-call]
+    _register(Tensor.register_hook, parameters, hook, undo)
 
 
 def after_each_gradient(parameters: Iterable[Tensor], method: Callable[[Tensor], None], undo: ExitStack) -> None:
     """Calls the bound ``method`` with the parameter, until ``undo`` is closed."""
-    hook = partial(_call, WeakMethod(method))  # Python's collector cannot see a cycle through a tensor's hooks
+    _register(Tensor.register_post_accumulate_grad_hook, parameters, partial(_call, WeakMethod(method)), undo)
+
+
+def _register(register: Callable[..., Any], parameters: Iterable[Tensor], hook: Any, undo: ExitStack) -> None:
+    """The ``hook`` must hold its method weakly, because Python's collector cannot see a cycle through a tensor's hooks."""
     for parameter in parameters:
         is_trained = parameter.requires_grad  # a loop may have frozen it for a while, and torch would then refuse the hook
         parameter.requires_grad_(True)
-        undo.callback(parameter.register_post_accumulate_grad_hook(hook).remove)  # type: ignore[no-untyped-call]
+        undo.callback(register(parameter, hook).remove)
         parameter.requires_grad_(is_trained)
 
 
@@ -23,3 +34,9 @@ def _call(method: "WeakMethod[Any]", parameter: Tensor) -> None:
     alive = method()
     if alive is not None:
         alive(parameter)
+
+
+def _call_without_arguments(method: "WeakMethod[Any]", _: Tensor) -> None:
+    alive = method()
+    if alive is not None:
+        alive()

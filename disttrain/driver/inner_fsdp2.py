@@ -195,7 +195,7 @@ class FSDPGroup(View):
     @property
     def is_in_a_last_pass(self) -> bool:
         """False if the loop has told FSDP that more backward passes follow in this step."""
-        return self.all_reduces and is_the_last_backward(self._modules[0])
+        return self.all_reduces and _is_the_last_backward(self._modules[0])
 
     def around_gathering(self, wrapper: Callable[..., None]) -> AbstractContextManager[None]:
         """Context in which ``wrapper(original, ...)`` runs whenever FSDP may start the group's all-gather."""
@@ -269,7 +269,7 @@ def sharded_modules() -> list[Any]:
     return [module for module in list(_global(STATES, "_module_state_mapping")) if isinstance(module, FSDPModule)]
 
 
-def is_the_last_backward(fsdp_module: nn.Module) -> bool:
+def _is_the_last_backward(fsdp_module: nn.Module) -> bool:
     """Returns False after ``set_is_last_backward(False)``, unless ``set_manual_backward_finalization`` overrules that."""
     state = _state_of(fsdp_module)
     return state.is_last_backward or state.is_finalized_by_the_loop

@@ -30,6 +30,10 @@ class Intent(IntEnum):
 
 
 STEP, INTENT, ORIGIN = range(3)  # the columns of a row
+UNEQUAL_EXCHANGES = (
+    "the hosts have made different numbers of backward passes in a step, and each pass exchanges gradients: call "
+    "model.set_requires_gradient_sync(False) before a step's earlier passes, and (True) before the last"
+)
 
 
 class _EarlyAnswer(NamedTuple):
@@ -82,6 +86,17 @@ class RollCall:
         if differ:
             self.origin = 0
         return differ
+
+    def have_some_ended(self) -> bool:
+        """Reads the last roll call. Raises a UserError if the workers that go on have answered it in different steps."""
+        if self._unread is None:
+            return False
+        if not isinstance(self._unread, Tensor):
+            self._unread = self._unread.take()[0]
+        have_ended = self._unread[:, INTENT] == Intent.HAS_ENDED
+        if len(self._unread[~have_ended, STEP].unique()) > 1:
+            raise UserError(UNEQUAL_EXCHANGES)
+        return bool(have_ended.any())
 
     def catch_up(self, step: Callable[[], int], skip_step: Callable[[], None]) -> None:
         """Makes empty steps by ``skip_step`` until all workers have ended, and have the same ``step``."""

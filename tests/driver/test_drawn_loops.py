@@ -56,6 +56,9 @@ class Loop(NamedTuple):
     spikes: tuple[int, ...] = ()
     """The steps in which worker 1 has a spike, and which the loop skips by their norm."""
     agrees_on_the_norm: bool = False
+    after_the_first_pass: str | None = None
+    """What an accumulating loop does to its gradients then."""
+    has_bucket_views: bool = False
 
 
 loops = st.builds(
@@ -76,6 +79,8 @@ loops = st.builds(
     alternates=st.booleans(),
     spikes=st.sampled_from([(), (), (1,), (6, 7), (STEPS - 1,)]),
     agrees_on_the_norm=st.booleans(),
+    after_the_first_pass=st.sampled_from([None, None, "discards", "discards in one worker", "halves"]),
+    has_bucket_views=st.booleans(),
 )
 EVERYTHING = Loop("switch", "norm", "state_dict", (0, 4, STEPS), "AveragedModel", "one cycle", True, True, True, False)
 UNUSUAL = Loop(is_permuted=True, dtype=torch.complex64, writes_in_forward="always", spikes=(6, 7), agrees_on_the_norm=True)
@@ -135,6 +140,13 @@ def scheduler_of(optimizer, loop):
     return lr_scheduler.OneCycleLR(optimizer, 1e-2, total_steps=STEPS + 1)
 
 
+def change_the_gradients(model, loop):
+    if loop.after_the_first_pass == "halves":
+        torch._foreach_mul_([each.grad for each in model.parameters() if each.grad is not None], 0.5)
+    elif loop.after_the_first_pass == "discards" or (loop.after_the_first_pass and dist.get_rank() == 1):
+        model.zero_grad(set_to_none=False)
+
+
 def backward(model, loop, step):
     passes = 3 if loop.accumulates else 1
     for number in range(passes):
@@ -147,6 +159,8 @@ def backward(model, loop, step):
             normalises = loop.writes_in_forward == "always" or (loop.writes_in_forward == "later" and step == 5)
             factor = SPIKE if step in loop.spikes and dist.get_rank() == 1 else 1
             ((model(x, is_used, normalises) - x).square().mean() * factor / passes).backward()
+        if number == 0 and not is_last:
+            change_the_gradients(model, loop)
     norm = nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None]).float()
     if loop.clips == "norm":
         nn.utils.clip_grad_norm_(model.parameters(), 0.01)
@@ -174,7 +188,8 @@ def make_a_step(model, optimizers, schedulers, loop, step):
 def trained(loop, strategy, is_delayed=False):
     module, other = Model(0, loop), Model(1, loop)
     average = swa_utils.AveragedModel(module)
-    model = DistributedDataParallel(module, find_unused_parameters=loop.leaves_a_part_unused)
+    options = {"find_unused_parameters": loop.leaves_a_part_unused, "gradient_as_bucket_view": loop.has_bucket_views}
+    model = DistributedDataParallel(module, **options)
     optimizers = optimizers_of(module, loop)
     schedulers = [scheduler_of(each, loop) for each in optimizers if loop.scheduler]
     settings = DELAYED if is_delayed else STRATEGIES.get(strategy, {})
@@ -226,6 +241,7 @@ DRAWING = settings(max_examples=60, suppress_health_check=list(HealthCheck), pha
 @example(loop=EVERYTHING, strategy="thin_link")
 @example(loop=EVERYTHING._replace(accumulates="every pass", when=(0, 5), writes="state_dict's data"), strategy="dpsgd")
 @example(loop=UNUSUAL, strategy="quantized")
+@example(loop=UNUSUAL._replace(accumulates="every pass", after_the_first_pass="discards in one worker"), strategy="quantized")
 @example(loop=UNUSUAL, strategy="co2")
 @example(loop=Loop(writes="state_dict", when=(4, 5, STEPS), dtype=torch.float64), strategy="diloco")
 def test_a_loop_ends_as_under_torchs_ddp_or_with_one_model_and_the_bytes_told_are_sent(results, loop, strategy):

@@ -21,7 +21,6 @@ from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.integrations.choice import chosen
 from disttrain.tools.programs.sharded_hook import hook_into_shards
 from disttrain.worlds.world import World
-from tests.driver.loops import logged
 from tests.integrations.fixed_sites import weights_of
 from tests.integrations.sharded_loops import WIDTH, Model
 from tests.newer_torch import by_uneven_columns, needs_torch, with_wide_gradients
@@ -287,21 +286,6 @@ def in_another_way(world):
 
 def test_a_reduction_that_the_proof_cannot_see_is_refused(workers):
     workers(4, in_another_way)
-
-
-def accumulating(world):
-    def warnings_of(before_step):
-        with logged() as said:
-            Program(world, "command").train(before_step)
-        return sum("set_requires_all_reduce(False)" in line for line in said)
-
-    assert warnings_of(lambda program, step: program.backward(step + 50)) == (world.rank == 0)
-    assert warnings_of(in_two_passes) == 0
-    assert warnings_of(lambda program, step: None) == 0
-
-
-def test_an_unedited_loop_that_exchanges_in_every_pass_is_told_the_cure_once(workers):
-    workers(4, accumulating)
 
 
 @given(

@@ -1,10 +1,11 @@
-"""On equal hosts, each process sends the gradients of its own shards to its peers, during the last backward pass of a step."""
+"""On equal hosts, each process sends the gradients of its own shards to its peers, during backward."""
 
 import copy
 import io
 
 import pytest
 import torch
+from torch.distributed.fsdp import register_fsdp_forward_method
 
 from disttrain.compression.compressed_mean import CompressedMean
 from disttrain.compression.tiles.compressor import RowColumnInTiles
@@ -113,37 +114,62 @@ def test_a_skipped_step_is_not_taken_for_one_of_several_passes(workers):
     assert "own gradient" not in text
 
 
-def without_saying_the_last_pass(world, only_on_one_host):
+def without_the_models_hooks(world):
     def backward(loop, step):
-        loop.in_passes(step, 1 if only_on_one_host and (loop.rank < 2 or step < 1) else 4, says_so=False)
+        loop.model.recomputes = [None, False, True][step]
+        for half in (slice(4), slice(4, None)):
+            x = torch.randn(8, 5, generator=torch.Generator().manual_seed(100 * step + loop.rank))[half]
+            ((loop.model.predict(x)["output"] - x[:, :1]).square().sum() / 8).backward()
 
-    expected, single = Loop(world).train(range(4), clips=False), Loop(world, EXACT)
-    single.train([0], clips=False)  # the first exchange also has the proof
-    before = single.sent
-    single.train([1], clips=False)
-    with logged() as lines:
-        loop, again = Loop(world, EXACT), Loop(world, EXACT)
-        loop.train(range(2), backward, clips=False)
-        state, sent = copy.deepcopy(loop.exchange.state_dict()), loop.sent
-        torch.testing.assert_close(loop.train(range(2, 4), backward, clips=False), expected, rtol=0, atol=1e-6)
-        again.exchange.load_state_dict(state)
-        first = again.sent
-        again.train([2], backward, clips=False)
-        assert again.sent - first < 1.5 * (single.sent - before)
-        sent_again = again.sent
-        again.train([3], backward, clips=False)
-    shares = [(loop.sent - sent) / 2 / (single.sent - before), (again.sent - sent_again) / (single.sent - before)]
-    for each in (single, loop, again):
-        each.exchange.finish()
-    return shares, str(lines)
+    loop = Loop(world, EXACT, mesh=mesh_of(2, 1))
+    loop.model.predict = loop.model.forward
+    register_fsdp_forward_method(loop.model, "predict")
+    expected = Loop(world, mesh=mesh_of(2, 1)).train(range(3))
+    torch.testing.assert_close(loop.train(range(3), backward), expected, rtol=0, atol=1e-6)
+    loop.exchange.finish()
 
 
-@pytest.mark.parametrize("only_on_one_host", [pytest.param(False, marks=slow), True])
-def test_where_the_last_pass_is_not_known_the_step_exchanges_once_and_the_run_says_so(workers, only_on_one_host):
-    shares, text = workers(4, without_saying_the_last_pass, only_on_one_host)[0]
-    assert shares == pytest.approx([1, 1], rel=0.01)
-    assert text.count("gradients are exchanged in optimizer.step()") == 1
-    assert "set_requires_gradient_sync(False)" in text
+def test_a_loop_that_does_not_call_the_model_clips_the_mean_too(workers):
+    workers(2, without_the_models_hooks)
+
+
+def with_unequal_passes(world):
+    loop = Loop(world, EXACT, mesh=mesh_of(2, 1))
+    loop.train([0])
+    with pytest.raises(UserError, match=r"different numbers of backward passes .* model.set_requires_gradient_sync\(False\)"):
+        loop.train(range(1, 3), lambda loop, step: loop.in_passes(step, 1 + loop.rank, says_so=False))
+
+
+def test_hosts_whose_unmarked_passes_differ_in_number_are_refused(workers):
+    workers(2, with_unequal_passes)
+
+
+def with_a_host_that_ends(world, habit):
+    """The second host ends after two steps. Passes that are not marked must give what marked ones give."""
+
+    def trained(says_so):
+        loop = Loop(world, EXACT, mesh=mesh_of(2, 1))
+        for step in range(2 if world.rank else 4):
+            loop.in_passes(step, 3, says_so)
+            if habit == "steps without gradients" and step == 2:
+                loop.optimizer.zero_grad()
+            loop.train([step], lambda *_: None, clips=False)
+            if habit == "discards a pass" and step in (1, 2):
+                loop.in_passes(99, 1)
+                loop.optimizer.zero_grad()
+        with logged() as lines:
+            loop.exchange.finish()
+        assert "differ" not in str(lines)
+        return weights_of(loop.model)
+
+    weights = trained(says_so=False)
+    torch.testing.assert_close(weights, trained(says_so=True), rtol=0, atol=1e-6)
+    return weights
+
+
+@pytest.mark.parametrize("habit", ["none", "discards a pass", "steps without gradients"])
+def test_a_host_that_has_ended_takes_part_in_every_pass_of_the_others(workers, habit):
+    assert torch.equal(*workers(2, with_a_host_that_ends, habit))
 
 
 def with_idle_experts(world):

@@ -12,5 +12,5 @@ Begin with `hook.py`. Under ``quantized``, a bucket of gradients goes this way:
 
 `switches.py` turns DDP's syncs of gradients and buffers on and off. `join.py` makes DDP's ``join()`` work under strategies that
 exchange no gradients. `buckets.py` finds the gradients in a bucket, and `bucket_strides.py` keeps ``channels_last`` from
-scrambling them.
+scrambling them. `earlier_means.py` keeps the mean of a step's earlier passes out of the buckets.
 """

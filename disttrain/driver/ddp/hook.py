@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from weakref import proxy
 
 import torch
 import torch.distributed as dist
@@ -23,17 +24,17 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, flat_gradients_in, gradients_in
+from disttrain.driver.ddp.earlier_means import EarlierMeans, TakenOut
 from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.inner_ddp import InnerDDP, check_ddp, without_syncing_buffers
 from disttrain.driver.model_state.whole import ExtraParameters
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs, least_entries
-from disttrain.driver.routes.repeats import FIX_UNDER_DDP, RepeatedExchanges
 from disttrain.strategies.base import Strategy
+from disttrain.strategies.compressed import Compressed
 from disttrain.strategies.roles import DelegatesGradients, rounds_of
 from disttrain.worlds.compression_time import timed_event
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.world import Lane
 
 DDPS_MEGABYTES = 25
 """The size of torch's buckets by default."""
@@ -81,8 +82,10 @@ class DDPRoute(GradientRoute):
         self._strategy = strategy
         self._world = strategy.world
         self._is_static = ddp.static_graph
-        self._skips_buckets = InnerDDP(ddp).skips_unused_buckets
+        self._inner = InnerDDP(proxy(ddp))  # its reducer holds this object, where Python's collector sees no cycle
+        self._skips_buckets = self._inner.skips_unused_buckets
         self._saved_buckets = SavedBuckets()
+        self._earlier = EarlierMeans(partial(_has_overflowed, strategy), undo or ExitStack())
         self._lay_out(parameters)
         self._loop: TrainingLoop | None = None
         self._pass: _OpenPass | None = None
@@ -91,14 +94,13 @@ class DDPRoute(GradientRoute):
         self._last_called: float | None = None  # when the last bucket came; None while backward has buckets to fill
         self._idle_since: torch.cuda.Event | None = None  # the same point on a GPU, whose time the host does not see
         self._exposed = 0.0
-        self._watched = [*parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(FIX_UNDER_DDP, strategy.world)
-        self._repeats.watch(self._watched, undo or ExitStack())
 
     def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:
         """Looks up each parameter in the strategy's layout."""
         self._params = {id(parameters[param.name]): param for param in self._strategy.layout.params}
         self._numbers = {key: number for number, key in enumerate(self._params)}
+        if self._strategy.gradients is not None or isinstance(self._strategy, DelegatesGradients):  # it may round gradients
+            self._earlier.watch(parameters[param.name] for param in self._strategy.layout.params)
 
     def follow(self, loop: TrainingLoop) -> None:
         """From now on, also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
@@ -141,14 +143,14 @@ class DDPRoute(GradientRoute):
         self.called = True
         if bucket.is_last():
             self.exchanges += 1
-            if self._strategy.gradients is not None:  # compressing the same sum in every pass loses precision
-                self._repeats.after_exchange(self._watched)
         self._start_timing(bucket.is_last())
         factor = self._own_factor()
         if factor is not None:
             bucket.buffer().div_(factor)
+        self._begin_the_pass(bucket.parameters(), factor)
+        taken = self._earlier.take_out(bucket.parameters(), gradients_in(bucket)) if self._earlier.has_any else TakenOut()
         self._weigh(bucket.buffer())
-        future = self._start(bucket).then(partial(self._on_arrival, factor))
+        future = self._start(bucket).then(partial(self._on_arrival, factor, taken))
         if self._loop is not None and self._others is None:  # the first pass shows which parameters DDP knows
             self._known += bucket.parameters()
             if bucket.is_last():
@@ -156,6 +158,18 @@ class DDPRoute(GradientRoute):
         if bucket.is_last():
             self._after_last_bucket()
         return future
+
+    def _begin_the_pass(self, parameters: Sequence[Tensor], factor: Tensor | None) -> None:
+        """Opens a pass on the strategy's lane, if it has one, and if these ``parameters`` are the pass's first."""
+        lane = self._strategy.gradients
+        if lane is None:
+            return
+        if self._pass is not None:
+            if not self._pass.jobs.has_any([self._params.get(id(parameter)) for parameter in parameters]):
+                return
+            self._earlier.end_exchange()  # a gradient comes twice, so an earlier pass has failed
+        self._earlier.begin_exchange(lane, factor, self._inner.is_in_join)
+        self._pass = _OpenPass(GradientJobs(self._strategy, lane), _new_future(parameters[0].device))
 
     def _start_timing(self, is_last_bucket: bool) -> None:
         """Notes when the last bucket has come. From then on, this worker only waits."""
@@ -183,17 +197,19 @@ class DDPRoute(GradientRoute):
             self._idle_since = None
         return called
 
-    def _on_arrival(self, factor: Tensor | None, future: torch.futures.Future[Tensor]) -> Tensor:
-        """Counts the exposed time so far, and returns a bucket's mean, multiplied by this worker's ``factor`` again."""
+    def _on_arrival(self, factor: Tensor | None, taken: TakenOut, future: torch.futures.Future[Tensor]) -> Tensor:
+        """Counts the exposed time so far, and returns a bucket's mean, with what was ``taken`` and this worker's ``factor``."""
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
             self._world.traffic.expose(waited - self._exposed)
             self._exposed = waited
+        mean = future.value()
+        taken.put_back()
         if factor is None:
-            return future.value()
+            return mean
         if factor.is_cuda:  # a callback's stream may still wait for nccl when backward has freed the factor
             factor.record_stream(torch.cuda.current_stream(factor.device))
-        return future.value().mul_(factor)
+        return mean.mul_(factor)
 
     @property
     def _averaging_world(self) -> TorchWorld:
@@ -212,11 +228,10 @@ class DDPRoute(GradientRoute):
 
     def _start(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Starts a bucket's exchange. The future's value is the bucket's buffer, which then holds the mean."""
-        lane = self._strategy.gradients
         buffer = bucket.buffer()
-        if lane is None:
+        if self._strategy.gradients is None:
             return self._start_mean(bucket)
-        done = self._hand_over(lane, bucket.parameters(), gradients_in(bucket))
+        done = self._hand_over(bucket.parameters(), gradients_in(bucket))
         if self._may_skip_the_last_bucket and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
             # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
             Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
@@ -256,14 +271,11 @@ class DDPRoute(GradientRoute):
         done.set_result(buffer)
         return done
 
-    def _hand_over(self, lane: Lane, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> torch.futures.Future[Tensor]:
+    def _hand_over(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> torch.futures.Future[Tensor]:
         """Adds gradients to this pass's jobs. Returns a future that completes when all of the pass's gradients are means."""
-        params = [self._params.get(id(parameter)) for parameter in parameters]
-        if self._pass is None or self._pass.jobs.has_any(params):  # a gradient comes twice if an earlier pass has failed
-            jobs = GradientJobs(self._strategy, lane)
-            self._pass = _OpenPass(jobs, _new_future(gradients[0].device))
+        assert self._pass is not None
         jobs, done = self._pass
-        jobs.add(params, gradients)
+        jobs.add([self._params.get(id(parameter)) for parameter in parameters], gradients)
         return done
 
     def _end_the_pass(self) -> None:
@@ -271,6 +283,7 @@ class DDPRoute(GradientRoute):
         if self._pass is not None:
             jobs, done = self._pass
             self._pass = None
+            self._earlier.end_exchange()
             jobs.finish().as_torch_future().add_done_callback(partial(_copy_outcome, done))
 
     @torch.no_grad()
@@ -290,13 +303,15 @@ class DDPRoute(GradientRoute):
 
         if factor is not None:
             flat.div_(factor)
+        taken = self._earlier.take_out([p for p, _ in chosen], means)
         self._weigh(flat)
         if lane is None:
             flat.copy_(self._averaging_world.mean(flat[None])[0])
         else:
-            done = self._hand_over(lane, [p for p, _ in chosen], means)
+            done = self._hand_over([p for p, _ in chosen], means)
             self._end_the_pass()
             done.wait()
+        taken.put_back()
         if factor is not None:
             flat.mul_(factor)
 
@@ -318,6 +333,11 @@ class DDPRoute(GradientRoute):
             if fraction > 0 or is_expected:
                 chosen.append((parameter, gradient))
         return chosen
+
+
+def _has_overflowed(strategy: Strategy) -> bool:
+    """The strategy would read this flag from a GPU before the pass's first job anyway."""
+    return isinstance(strategy, Compressed) and not strategy.before_step()
 
 
 def _new_future(device: torch.device) -> torch.futures.Future[Tensor]:

@@ -6,8 +6,8 @@
    ``FullShard.check``. ``FullShard.all_gather_`` updates this host's copy of those, and then gathers inside the host. Backward's
    all-gather finds the copy up to date.
 2. In backward, FSDP calls the reduce-scatter of `gradients.py`. ``FullShard.reduce_scatter_`` adds inside the host, and sends the
-   compressed sums to the other hosts.
-3. After the optimizer's step, `weights.py` marks the shards whose copies are stale. `steps.py` registers the hooks for that.
+   compressed sums to the other hosts. While sums wait for a step's last pass, ``Discards`` drops those that the loop discards.
+3. After the optimizer's step, `weights.py` marks the shards whose copies are stale. `../optimizers/steps.py` has the hooks.
 
 `fsdp_groups.py` describes FSDP's buffers. `proof.py` compares both collectives with FSDP's own, once at the start.
 """

@@ -1,6 +1,6 @@
 """Replaces the reduce-scatter of one FSDP group. FSDP still divides before and after it, and converts and adds the result."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -9,12 +9,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError, ending_with_the_message
+from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.inner_fsdp2 import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
+from disttrain.driver.routes.partial_gradients import PartialGradients
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 
@@ -30,6 +33,7 @@ class ReduceScatter:
     Args:
         names: the name of each of the FSDP group's parameters.
         defers: is called with the FSDP group in each reduction, and returns whether its sums wait for a later pass.
+        discards: is shared by all FSDP groups of the model.
         baseline: counts the bytes that FSDP's own reduce-scatter would send.
     """
 
@@ -39,6 +43,7 @@ class ReduceScatter:
         names: Sequence[str],
         exchange: FullShard,
         defers: Callable[[FSDPGroup], bool],
+        discards: "Discards",
         baseline: BaselineTraffic,
         undo: ExitStack,
     ) -> None:
@@ -47,33 +52,49 @@ class ReduceScatter:
         self._parameters = dict(zip(names, fsdp_group.parameters, strict=True))
         self._names = {parameter: name for name, parameter in self._parameters.items()}
         self._defers = defers
+        self._discards = discards
         self._baseline = baseline
         self._present: list[str] = []  # the parameters in FSDP's next buffer, in its order
         self._deferred: set[str] = set()  # those whose sums wait
         self._later_division: object = None  # that of the last pass
         self._first_dtype: torch.dtype | None = None
+        self._hooks = ExitStack()  # they last for one reduction
         undo.enter_context(replaced(fsdp_group, "reduce_scatter", self))
         undo.enter_context(fsdp_group.around_reducing(self._post_backward))
 
-    @property
     def lacks_sums(self) -> bool:
-        """Whether the parameters have gradients that lack the other hosts' sums."""
-        is_kept_by_fsdp = self._fsdp_group.keeps_partial_sums  # as on a hybrid mesh with one row
-        return any(is_kept_by_fsdp or self._parameters[name].sharded.grad is not None for name in self._deferred)
+        """Returns whether any gradient lacks the other hosts' sums, and is not discarded. If sums wait, this reads a GPU."""
+        if self._fsdp_group.keeps_partial_sums:  # as on a hybrid mesh with one row
+            return bool(self._deferred)
+        gradients = [self._parameters[name].sharded.grad for name in self._deferred]
+        return any(gradient is not None and bool(shard_of(gradient).any()) for gradient in gradients)
 
     def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
         """FSDP calls it for every group in every pass, also for one that the pass has not used."""
         fsdp_group = self._fsdp_group
         with ending_with_the_message():
             fsdp.refuse_own_collectives(fsdp_group)
-        if self._deferred and not self.lacks_sums:  # the loop has dropped the gradients
-            self._exchange.drop_deferred(self._deferred)
-            self._deferred = set()
+        self._discards.before_reducing(self)
         if self._deferred and fsdp_group.reduces and not self._defers(fsdp_group):
             self._give_zeros_to_the_deferred()
         self._present = []
-        with watching_reductions(self._note):
+        with watching_reductions(self._note), self._hooks:
             original(*arguments)
+
+    def drop_the_discarded(self, zeroed: Mapping[Tensor, Tensor]) -> None:
+        """Drops the sums that wait for gradients which the loop has set to None, or has zeroed by the flags in ``zeroed``."""
+        if not self._deferred or self._fsdp_group.keeps_partial_sums:  # torch's zero_grad() does not reach those either
+            return
+        shards = {name: self._parameters[name].sharded for name in self._deferred}
+        dropped = {name for name, shard in shards.items() if shard.grad is None}
+        self._exchange.drop_deferred(dropped)
+        self._deferred -= dropped
+        self._exchange.zero_deferred_where({name: zeroed[shard] for name, shard in shards.items() if shard in zeroed})
+
+    def _after_a_partial_gradient(self, parameter: Tensor) -> None:
+        """Runs on FSDP's stream for the results, and waits for the last of the group's."""
+        if parameter is self._parameters[self._present[-1]].sharded:
+            self._discards.partial.note(self._parameters[name].sharded for name in self._present)
 
     def _note(self, reduction: Reduction, _: list[Tensor]) -> None:
         self._present = [self._names[parameter] for parameter in reduction.parameters]
@@ -104,6 +125,11 @@ class ReduceScatter:
         bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
         exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
         self._deferred = self._deferred | present if defers else set()
+        if defers:
+            shards = [self._parameters[name].sharded for name in self._present]
+            after_each_gradient(shards, self._after_a_partial_gradient, self._hooks)
+        else:
+            self._discards.partial.forget(each.sharded for each in self._parameters.values())
 
     def _check_the_later_division(self, buffer: Tensor, op: Any) -> None:
         """FSDP divides after a plain sum. Sums that wait get the last pass's division, so that must be their own too."""
@@ -131,6 +157,38 @@ class ReduceScatter:
         self._baseline.num_bytes += scatter_bytes(buffer.nbytes, group.size())
         if not defers:  # ddp_cast sends the gradients and the weights once each, in 16 bits
             self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
+
+
+class Discards:
+    """Applies what the loop has discarded since the last pass to the sums that wait in a model's ``scatters``.
+
+    It looks at all of them at once, because a single FSDP group may have only empty shards in this process.
+    """
+
+    def __init__(self) -> None:
+        self.scatters: list[ReduceScatter] = []
+        self.partial = PartialGradients()
+        self._reduced: set[ReduceScatter] | None = None  # since the last look; None if a forward pass has begun since
+
+    def before_forward(self) -> None:
+        self._reduced = None
+
+    def before_reducing(self, scatter: ReduceScatter) -> None:
+        """Looks once in a backward pass. That is a new one after a forward pass, or if an FSDP group comes again."""
+        if self._reduced is None or scatter in self._reduced:
+            self._look()
+        assert self._reduced is not None
+        self._reduced.add(scatter)
+
+    def lack_sums(self) -> bool:
+        return any(scatter.lacks_sums() for scatter in self.scatters)
+
+    @torch.no_grad()
+    def _look(self) -> None:
+        self._reduced = set()
+        zeroed = self.partial.find_zeroed()
+        for scatter in self.scatters:
+            scatter.drop_the_discarded(zeroed)
 
 
 def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:

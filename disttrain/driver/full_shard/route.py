@@ -24,12 +24,12 @@ from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.full_shard import fsdp_groups as fsdp
-from disttrain.driver.full_shard.gradients import ReduceScatter
-from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
+from disttrain.driver.full_shard.gradients import Discards, ReduceScatter
 from disttrain.driver.full_shard.weights import GatheredWeights, gathered_weights_of
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.driver.inner_fsdp2 import FSDPGroup, fsdp_groups_of, sharded_modules
+from disttrain.driver.optimizers.steps import stepped_ids, watch_steps
 from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.optim import MatrixOptimizer
 from disttrain.strategies.every_step import InGroupsConfig
@@ -117,14 +117,16 @@ class FullShardRoute(GradientRoute):
         for fsdp_group in self._fsdp_groups:
             fsdp.refuse_own_collectives(fsdp_group)
         self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, is_trained=True)
-        self._scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
+        self._discards = Discards()
+        self._discards.scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
         for fsdp_module in fsdp.outermost(fsdp_modules_of(module)):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
 
     def _scatter_for(self, number: int, fsdp_group: FSDPGroup) -> ReduceScatter:
         names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.parameters))]
-        return ReduceScatter(fsdp_group, names, self._fsdp_groups[fsdp_group], self._defers, self.baseline, self._undo)
+        exchange = self._fsdp_groups[fsdp_group]
+        return ReduceScatter(fsdp_group, names, exchange, self._defers, self._discards, self.baseline, self._undo)
 
     def _exchanges_of(self, module: nn.Module) -> dict[FSDPGroup, FullShard]:
         ranks = {fsdp_group: _ranks_of(fsdp_group) for fsdp_group in fsdp_groups_of(module)}
@@ -174,6 +176,7 @@ class FullShardRoute(GradientRoute):
         is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
         if not (is_in_backward or self._is_closed):  # an earlier hook of this pass may have closed the route
             self._has_a_new_pass = True
+            self._discards.before_forward()
             self.include_other_models()
 
     def _defers(self, fsdp_group: FSDPGroup) -> bool:
@@ -201,6 +204,7 @@ class FullShardRoute(GradientRoute):
         return any(id(each.sharded) in stepped for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters)
 
     def _before_step(self, optimizer: Optimizer) -> None:
+        self._discards.partial.refuse_writes()
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
             self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
             for fsdp_group in self._fsdp_groups:
@@ -213,7 +217,7 @@ class FullShardRoute(GradientRoute):
         if self._passes > 1 and self._can_defer is None:
             self._first.log_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
         self._passes = 0
-        if any(scatter.lacks_sums for scatter in self._scatters):
+        if self._discards.lack_sums():
             with ending_with_the_message():
                 raise UserError(NO_LAST_PASS)
 

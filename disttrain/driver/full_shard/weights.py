@@ -21,10 +21,10 @@ from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
-from disttrain.driver.full_shard.steps import stepped_ids, watch_steps
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.inner_fsdp2 import FSDPGroup, default_all_gather, fsdp_groups_of
+from disttrain.driver.optimizers.steps import stepped_ids, watch_steps
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.messages import RowOfShards
 from disttrain.strategies.full_shard.weights import WeightCopy

@@ -37,7 +37,7 @@ class ModelWeights:
     """The weights of ``module``, with which ``strategy`` has begun. The base class watches nothing, as after ``detach()``.
 
     In each step, the driver calls :meth:`begin_step`, :meth:`restore_memory`, :meth:`widen_if_needed`, :meth:`before_step`, the
-    optimizer, and :meth:`after_step`. All methods run in the loop's thread, except :meth:`before_exchange`. With shards, all
+    optimizer, and :meth:`after_step`. All methods run in the loop's thread, except those around an exchange. With shards, all
     processes of the worker must make the same calls.
 
     Attributes:
@@ -122,6 +122,13 @@ class ModelWeights:
 
     def before_exchange(self, step: int) -> None:
         """Runs before the gradients of ``step`` leave, in backward or in the step, and perhaps in both."""
+
+    def before_another_exchange(self) -> None:
+        """Runs before a further backward pass of the same step sends, unless :meth:`have_some_ended`."""
+
+    def have_some_ended(self) -> bool:
+        """Returns whether a worker whose loop has ended takes part in this step. Ask after its first exchange."""
+        return False
 
     def before_step(self, step: int) -> bool:
         """Calls the strategy's ``before_step``, and returns whether that lets the optimizer step."""

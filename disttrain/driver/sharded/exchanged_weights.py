@@ -126,6 +126,14 @@ class ExchangedWeights(ShardedWeights):
         self._refuse_unlike_starts(step - 1)
         self._call_the_roll(step)
 
+    def before_another_exchange(self) -> None:
+        """Calls the roll again, which shows if another shard group has gone on to its next step instead."""
+        if self._roll is not None:
+            self._roll.go_on(self._last_roll)
+
+    def have_some_ended(self) -> bool:
+        return self._roll is not None and self._roll.have_some_ended()
+
     def _call_the_roll(self, step: int) -> None:
         """Signals to shard groups whose loops have ended that this one exchanges in ``step``. Only a step's first call counts.
 

@@ -1,19 +1,17 @@
 """The routes that average the gradients of a process's own shards with its peers in the other hosts: in backward, or late.
 
-FSDP calls a sharded parameter's gradient hooks once it has reduced that gradient inside the host. In a step's last backward pass,
-those gradients go to the strategy at once, and the pass ends when their means are in place. So the loop sees what it sees under
-torch's hybrid sharding. Earlier passes send nothing.
+FSDP calls a sharded parameter's gradient hooks once it has reduced that gradient inside the host. Those gradients go to the
+strategy at once, and the pass ends when their means are in place. So the loop sees what it sees under torch's hybrid sharding.
+A pass sends only what it has added to the step's earlier means (`added_gradients.py`). It sends nothing if FSDP reduces nothing,
+or if a driver knows that another pass follows.
 
-A loop may accumulate gradients without marking its last pass. Then the first pass that FSDP reduces is sent. If another pass
-follows on any host, all hosts exchange again in that step. From then on, they exchange only in ``optimizer.step()``. Without
-a driver there is no step, and every pass that FSDP reduces is sent.
-
-`routing.py` installs these classes. In a step, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction``
-for each parameter, and ``_end_backward``. Then the optimizer's hook calls ``_exchange``.
+`routing.py` installs these classes. In a pass, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``, ``_after_reduction``
+for each parameter, and ``_end_backward``. With a driver, the optimizer's hook then calls ``_exchange``.
 """
 
 from collections import Counter
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -27,14 +25,16 @@ from torch.utils._pytree import tree_leaves
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
-from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.graph_capture import refuse_graph_capture
-from disttrain.driver.inner_fsdp2 import is_the_last_backward
+from disttrain.driver.inner_fsdp2 import fsdp_groups_of
 from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
-from disttrain.driver.routes.in_step import OWN_GRADIENT, StepRoute
-from disttrain.driver.routes.repeats import FIX_UNDER_FSDP, RepeatedExchanges
+from disttrain.driver.routes.in_step import StepRoute
+from disttrain.driver.routes.partial_gradients import PartialGradients
+from disttrain.driver.routes.waiting_means import WaitingMeans
+from disttrain.driver.sharded.added_gradients import AddedGradients
+from disttrain.driver.sharded.ended_hosts import Next, agree_on_the_next
 from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.proof import ReductionProof
 from disttrain.strategies.base import Strategy
@@ -43,11 +43,6 @@ from disttrain.strategies.in_groups import InGroups
 from disttrain.worlds.shards import placed_like
 from disttrain.worlds.world import Lane
 
-SEVERAL_PASSES = (
-    f"a step's gradients have changed after a backward pass had sent them. From now on, {OWN_GRADIENT}. To send them during the "
-    "last pass, call model.set_requires_gradient_sync(False) for the earlier ones"
-)
-NO_FORWARD = f"the loop calls only parts of the sharded model, so {OWN_GRADIENT}. To send them in backward, call the model"
 OUTSIDE_BACKWARD = (
     "FSDP reduces gradients in finalize_backward(), and the strategy can average them only in a backward pass: remove "
     "set_manual_backward_finalization, or use the strategy ddp"
@@ -139,7 +134,6 @@ class FSDPRoute(ShardsInTheStep):
         self, module: nn.Module, strategy: Strategy, part: OwnShards, proof: ReductionProof | None, undo: ExitStack
     ) -> None:
         super().__init__(strategy, part, proof)
-        self._has_sent_too_early = False  # backward then sends no more; it is equal on all hosts
         # strategy.gradients is the lane of a strategy with its own reduction. It is None if the plain mean will do.
         self._lane = strategy.gradients or strategy.world.lane("gradients", in_step=True)
         self._order = part.layout.params[::-1]  # backward's usual order; it is fixed, because all hosts must send alike
@@ -149,10 +143,13 @@ class FSDPRoute(ShardsInTheStep):
         self._in_backward = False
         self._has_grad = False  # whether the outermost forward pass has begun with gradients enabled
         self._may_send = False  # whether this backward pass sends
-        self._has_warned = False
-        self._was_sent = False  # whether this step's gradients were exchanged
+        self._has_exchanged = False  # whether this step has had an exchange; only a driver knows of steps
+        self._was_sent = False  # whether the present gradients have had one
         self._has_unsent = False  # whether FSDP has reduced any gradient since the last exchange
         self._missing_here: list[str] = []  # the parameters that had no gradient in this host before the exchange
+        self._waiting = WaitingMeans(undo)
+        self._added = AddedGradients()
+        self._partial = PartialGradients()  # a Trainer's earlier passes leave such gradients to its callbacks
         fsdp_modules = fsdp_modules_of(module)
         inner = {child for fsdp_module in fsdp_modules for child in fsdp_modules_of(fsdp_module)[1:]}
         self._roots = [fsdp_module for fsdp_module in fsdp_modules if fsdp_module not in inner]
@@ -164,19 +161,12 @@ class FSDPRoute(ShardsInTheStep):
             undo.callback(handle.remove)
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         after_each_gradient(self._parameters.values(), self._after_reduction, undo)
-        self._watched = [*self._parameters.values()][-1]  # as a rule the head's, which every pass uses
-        self._repeats = RepeatedExchanges(FIX_UNDER_FSDP, strategy.world)
+        for group in fsdp_groups_of(module):
+            undo.enter_context(group.around_reducing(partial(self._post_backward, [each.sharded for each in group.parameters])))
 
     @property
     def waits_for_the_step(self) -> bool:
-        return self._has_sent_too_early
-
-    def state(self) -> dict[str, Any]:
-        """Says whether sending during backward was given up, so that a resumed run does not try it again."""
-        return {"waits_for_the_step": True} if self._has_sent_too_early else {}
-
-    def restore(self, saved: dict[str, Any]) -> None:
-        self._has_sent_too_early = bool(saved.get("waits_for_the_step"))
+        return False
 
     def _lane_between_hosts(self) -> Lane:
         return super()._lane_between_hosts() if isinstance(self._strategy, InGroups) else self._lane
@@ -198,31 +188,39 @@ class FSDPRoute(ShardsInTheStep):
         if fsdp_module in self._roots and not is_recomputing:
             self._in_backward = False
             self._has_grad = torch.is_grad_enabled()
+        elif is_recomputing and fsdp_module not in self._roots:  # reentrant checkpointing reduces in a backward pass of its own
+            self._begin_backward()
         if not self._in_backward and (self._has_grad or torch.is_grad_enabled()):
             self._calls[fsdp_module] += 1
 
     def _after_forward(self, root: nn.Module, _: Any, output: Any) -> None:
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.register_hook(partial(self._at_an_output, root))  # type: ignore[no-untyped-call]
+                leaf.register_hook(lambda _: self._begin_backward())  # type: ignore[no-untyped-call]
 
-    def _at_an_output(self, root: Any, _: Tensor) -> None:
-        """Runs for every output of the model. Only a pass's first call counts."""
+    def _post_backward(self, parameters: Sequence[Tensor], original: Callable[..., None], /, *arguments: Any) -> None:
+        """Runs FSDP's reduction of some ``parameters``."""
+        if torch._C._current_graph_task_id() >= 0:  # no output has begun the pass, if the loop calls only parts of the model
+            self._begin_backward()
+        with self._added.shown(parameters):
+            original(*arguments)
+
+    def _begin_backward(self) -> None:
+        """Decides whether this pass sends, and what. Only a pass's first call counts."""
         if self._in_backward:
             return
-        if self._loop is None:  # a driver's step notices a second pass itself
-            self._repeats.before_accumulating(self._watched)
-        self._begin_backward(root)
-
-    def _begin_backward(self, root: Any) -> None:
-        """Decides whether this pass sends."""
         self._in_backward = True
         self._sending = None
         self._reductions.clear()
-        if self._was_sent and all(p.grad is None for p in self._parameters.values()):  # the loop has skipped that step
+        parameters = self._parameters.values()
+        if all(p.grad is None for p in parameters):  # the loop may have discarded a pass
             self._was_sent = False
+            self._has_unsent = False
+        self._check_partial_gradients()
         loop = self._loop
-        self._may_send = loop is None or (_is_the_last_pass(loop, root) and not (self._has_sent_too_early or self._was_sent))
+        self._may_send = loop is None or (loop.completes and not loop.accumulates())
+        adds_to_means = self._may_send and not self._has_unsent
+        self._added = AddedGradients(self._waiting.among(parameters) if adds_to_means else ())
         if self._may_send and loop is not None:
             loop.weights.before_exchange(loop.counts.steps + 1)  # the step has not been counted yet
         queue = Variable._execution_engine.queue_callback
@@ -237,14 +235,10 @@ class FSDPRoute(ShardsInTheStep):
         if self._loop is None and torch._C._current_graph_task_id() < 0:
             with ending_with_the_message():
                 raise UserError(OUTSIDE_BACKWARD)
-        if not self._in_backward and self._loop is None:  # the loop has called only parts of the model
-            self._begin_backward(self._roots[0])
-        if not self._in_backward and not self._has_warned:
-            self._has_warned = True
-            logger.warning(NO_FORWARD)
         if not (self._in_backward and self._may_send):
             return
         if self._sending is None:
+            self._announce()
             self._sending = self._new_sending(self._passes)
         sending = self._sending
         if name in sending.gradients:
@@ -273,25 +267,25 @@ class FSDPRoute(ShardsInTheStep):
         self._sending = None
         self._in_backward = False
         self._calls.clear()
-        if sending is None:
-            return
+        if sending is not None:
+            # In an unedited program, no call of ours could show a refusal.
+            with ending_with_the_message() if self._loop is None else nullcontext():
+                self._finish_the_pass(sending)
+        self._added.add_up()
+        if sending is not None and self._missing_here and not self._drops_zeros_in_the_step:
+            self._drop_zeros()
+        if self._has_unsent and self._loop is not None and self._loop.accumulates():
+            self._partial.note(self._parameters.values())
+
+    def _finish_the_pass(self, sending: _Sending) -> None:
         self._missing_here = super()._missing()
-        if self._loop is None:
-            self._finish_without_a_step(sending)
-            return
         self._finish(sending)
         if self._passes > 1:  # the mean over the passes was sent, and the loop expects their sum
             torch._foreach_mul_([gradient.to_local() for gradient in sending.gradients.values()], self._passes)
 
-    def _finish_without_a_step(self, sending: _Sending) -> None:
-        """Ends the exchange in an unedited program, in which no call of ours could show a refusal."""
-        with ending_with_the_message():
-            self._finish(sending)
-        if self._missing_here:
-            self._drop_zeros()
-        if self._strategy.gradients is not None:
-            self._repeats.after_exchange(self._watched)
-        self._was_sent = False
+    @property
+    def _drops_zeros_in_the_step(self) -> bool:
+        return self._loop is not None and self._strategy.context.find_unused_parameters
 
     # --- an exchange -------------------------------------------------------------------------------------------------
 
@@ -301,8 +295,10 @@ class FSDPRoute(ShardsInTheStep):
     def _send_the_next(self, sending: _Sending) -> None:
         param = self._order[len(sending.gradients)]
         is_plain_mean = self._strategy.gradients is None  # GradientJobs takes the plain mean of gradients whose param is None
-        sending.jobs.add([None if is_plain_mean else param], [self._own_gradient(param.name)])
-        sending.gradients[param.name] = self._parameters[param.name].grad
+        parameter = self._parameters[param.name]
+        with self._added.shown([parameter]):
+            sending.jobs.add([None if is_plain_mean else param], [self._own_gradient(param.name)])
+            sending.gradients[param.name] = parameter.grad
 
     def _finish(self, sending: _Sending) -> None:
         """Sends the remaining gradients, and waits until all means are in place."""
@@ -314,6 +310,7 @@ class FSDPRoute(ShardsInTheStep):
                 self._parameters[name].grad = gradient
         self._was_sent = True
         self._has_unsent = False
+        self._waiting.note_an_exchange()
         self._prove()
 
     # --- the step ----------------------------------------------------------------------------------------------------
@@ -323,20 +320,53 @@ class FSDPRoute(ShardsInTheStep):
         return self._missing_here if self.are_means else super()._missing()
 
     def _exchange(self, has_gradients: bool) -> Tensor:
-        """Makes the step's exchange, if backward has not. All hosts make a second one if any has gradients that are not sent."""
+        """Makes the step's exchange, if backward has not."""
+        assert self._loop is not None
         self._forget_unless(has_gradients)  # a worker that has not trained drops its gradients, and sends zeros
-        has_changed = self._was_sent and (self._has_unsent or not has_gradients)
-        if not self._was_sent:
+        self._check_partial_gradients()
+        self._added = AddedGradients()
+        has_ended = self._loop.balancer.has_skipped  # nobody else skips a step whose gradients are averaged
+        if has_ended:  # its last pass may have had no step
+            self._has_exchanged = False
+            self._was_sent = False
+        own = Next.STEP
+        if not has_gradients:
+            own = Next.STEP_WITHOUT_GRADIENTS if self._has_exchanged else Next.AS_THE_OTHERS
+        if not self.are_means:
+            self._announce()
             self._finish(self._new_sending())
-        if not self._has_sent_too_early:  # equal on all hosts, so all or none reach this collective
-            has_changed_anywhere = self._lane.gather(torch.tensor([[has_changed]], device="cpu")).any()
-            if has_changed_anywhere:
-                self._has_sent_too_early = True
-                logger.warning(SEVERAL_PASSES)
-                self._finish(self._new_sending())
+        if has_ended or self._loop.weights.have_some_ended():
+            self._follow_further_passes(own)
+        self._has_exchanged = False
         self._was_sent = False
         return self._norm_of_the_means()
 
+    def check_the_step(self) -> None:
+        self._partial.refuse_writes()
 
-def _is_the_last_pass(loop: TrainingLoop, root: Any) -> bool:
-    return loop.completes and not loop.accumulates() and is_the_last_backward(root)
+    def _check_partial_gradients(self) -> None:
+        """Refuses writes since the last pass. Zeros need nothing, because this host keeps no other sums."""
+        self._partial.find_zeroed()
+        self._partial.forget(self._parameters.values())
+
+    # --- hosts whose loops have ended --------------------------------------------------------------------------------
+
+    def _announce(self) -> None:
+        """Runs before each exchange. The other hosts expect only a step's first."""
+        if self._loop is None:
+            return
+        if not self._has_exchanged:
+            self._has_exchanged = True
+        elif self._loop.weights.have_some_ended():
+            agree_on_the_next(self._lane, Next.ADDITION if self._added else Next.WHOLE_SUM)
+        else:
+            self._loop.weights.before_another_exchange()
+
+    def _follow_further_passes(self, own: Next) -> None:
+        """Sends zeros as long as other hosts make passes. A host that has trained only says that it has made its last."""
+        while (common := agree_on_the_next(self._lane, own)).sends:
+            self._forget_unless(common is Next.ADDITION)
+            self._added = AddedGradients(self._parameters.values())
+            self._finish(self._new_sending())
+            self._added.add_up()
+        self._forget_unless(common is not Next.STEP_WITHOUT_GRADIENTS)

@@ -157,10 +157,16 @@ class FullShard:
         return late
 
     def drop_deferred(self, names: Collection[str]) -> None:
-        """Forgets the sums of the buckets with some of these shards, because the loop has dropped their gradients."""
-        for bucket in [each for each in self._deferring if any(shard.name in names for shard in each.shards)]:
-            bucket.drop_deferred()
-            del self._deferring[bucket]
+        """Forgets the sums that wait for these shards, because the loop has dropped their gradients."""
+        for bucket in list(self._deferring) if names else ():
+            bucket.drop_deferred(names)
+            if not bucket.has_deferred_sums:
+                del self._deferring[bucket]
+
+    def zero_deferred_where(self, flags: Mapping[str, Tensor]) -> None:
+        """Zeroes the sums that wait for each shard whose flag is true. The host does not read the flags."""
+        for name, flag in flags.items():
+            self._gradients[name].zero_deferred_where(name, flag)
 
     def can_defer(self, trained_entries: int, copy_bytes: int) -> bool:
         """Returns whether sums may wait for a step's last pass, and says so if not. The sizes are those of this process.

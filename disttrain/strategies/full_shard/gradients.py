@@ -141,12 +141,21 @@ class GradientBucket:
         received = self._deferred.new_zeros(self._numel)
         self.add_received_(received, self._deferred, loss_scale)
         by_name = {name: received[columns] for name, columns in self._columns.items() if name in self._deferred_names}
-        self.drop_deferred()
+        self.drop_deferred(self._columns)
         return by_name
 
-    def drop_deferred(self) -> None:
-        self._deferred = None
-        self._deferred_names = set()
+    def drop_deferred(self, names: Collection[str]) -> None:
+        dropped = {name for name in self._deferred_names if name in names}
+        self._deferred_names -= dropped
+        if self._deferred is None or not self._deferred_names:
+            self._deferred = None
+            return
+        for name in dropped:
+            self._deferred[:, self._columns[name]] = 0
+
+    def zero_deferred_where(self, name: str, flag: Tensor) -> None:
+        if self._deferred is not None:
+            self._deferred[:, self._columns[name]].masked_fill_(flag.to(self._deferred.device, non_blocking=True), 0)
 
     def has_all(self, shards: Collection[object]) -> bool:
         return set(shards) <= set(self.shards)

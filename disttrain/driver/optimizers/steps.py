@@ -13,10 +13,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 OnStep = Callable[[Optimizer], None]
 
 
-def watch_steps(before: OnStep, after: OnStep, undo: ExitStack) -> None:
+def watch_steps(before: OnStep | None, after: OnStep, undo: ExitStack) -> None:
     """Calls two methods around each step, until ``undo`` is closed or their object is gone."""
     for register, method in ((register_optimizer_step_pre_hook, before), (register_optimizer_step_post_hook, after)):
-        undo.enter_context(register(uncompiled(partial(_call_if_alive, WeakMethod(method)))))
+        if method is not None:
+            undo.enter_context(register(uncompiled(partial(_call_if_alive, WeakMethod(method)))))
 
 
 def stepped_ids(optimizer: Optimizer) -> set[int]:
