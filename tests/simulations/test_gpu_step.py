@@ -191,6 +191,15 @@ def test_the_product_finds_the_hosts_and_sends_about_two_bits_between_them():
     assert 2.0 < 8 * result.counts.bytes_by(between_hosts=True) / TINY_PARAMETERS < 2.5
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [{}, {"sharded": True}, {"sharded": True, "full_shard": True}], ids=["DDP", "hybrid", "full"])
+def test_keeping_a_steps_passes_apart_takes_no_read(layout):
+    case = Case(gpus=2, strategy="quantized", micro_batches=3, sends_in_every_pass="full_shard" not in layout, **layout)
+    reads = measure(case, links=[]).counts.reads
+    assert reads
+    assert not [read for read in reads if "earlier_means.py" in read.place or "gradients.py" in read.place]
+
+
 def test_on_one_host_without_nvlink_each_gpu_sends_for_itself_and_waits_for_the_bus():
     bits = {PLAIN_DDP: 32, TORCH: 16, "quantized": 4}
     results = [measure(Case(hosts=1, pcie=0.05, strategy=name), links=[1]) for name in bits]

@@ -32,6 +32,7 @@ class Case:
         optimizer: ``adamw`` for torch's fused one, ``TORCHS_MUON``, or a config's optimizer. It gets ``optimizer_settings``.
         micro_batches: the passes that share the step's computing. All but the last run without the gradients' sync,
             or under a full shard without ``set_requires_all_reduce``.
+        sends_in_every_pass: whether the loop leaves that out, so that all passes exchange their gradients.
         scaler: whether the loop has a GradScaler.
         clips: whether the loop calls ``clip_grad_norm_`` before the optimizer's step.
         bucket_cap_mb: that of the script's DDP; None for torch's default.
@@ -56,6 +57,7 @@ class Case:
     optimizer: str = "adamw"
     optimizer_settings: Mapping[str, Any] = field(default_factory=dict)
     micro_batches: int = 1
+    sends_in_every_pass: bool = False
     scaler: bool = False
     clips: bool = False
     find_unused_parameters: bool = False

@@ -211,7 +211,8 @@ def _torchs_muon(module: nn.Module, case: Case) -> Optimizer:
 
 def _step(case: Case, model: nn.Module, optimizer: Optimizer, scaler: torch.amp.GradScaler) -> None:
     for number in range(case.micro_batches):
-        with nullcontext() if number == case.micro_batches - 1 else _without_sync(model, case):
+        is_marked = number < case.micro_batches - 1 and not case.sends_in_every_pass
+        with _without_sync(model, case) if is_marked else nullcontext():
             RECORDER.phase = "forward"
             loss = scaler.scale(model(torch.empty((), device="cuda")))
             RECORDER.phase = "backward"
