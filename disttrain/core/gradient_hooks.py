@@ -7,18 +7,19 @@ from typing import Any
 from weakref import WeakMethod
 
 from torch import Tensor
+from torch.compiler import disable as uncompiled
 from torch.utils.hooks import unserializable_hook
 
 
 def before_each_gradient(parameters: Iterable[Tensor], method: Callable[[], None], undo: ExitStack) -> None:
     """Calls the bound ``method`` before autograd adds to a gradient, until ``undo`` is closed."""
-    hook = unserializable_hook(partial(_call_without_arguments, WeakMethod(method)))  # type: ignore[no-untyped-call]
+    hook = unserializable_hook(partial(uncompiled(_call_without_arguments), WeakMethod(method)))  # type: ignore[no-untyped-call]
     _register(Tensor.register_hook, parameters, hook, undo)
 
 
 def after_each_gradient(parameters: Iterable[Tensor], method: Callable[[Tensor], None], undo: ExitStack) -> None:
     """Calls the bound ``method`` with the parameter, until ``undo`` is closed."""
-    _register(Tensor.register_post_accumulate_grad_hook, parameters, partial(_call, WeakMethod(method)), undo)
+    _register(Tensor.register_post_accumulate_grad_hook, parameters, partial(uncompiled(_call), WeakMethod(method)), undo)
 
 
 def _register(register: Callable[..., Any], parameters: Iterable[Tensor], hook: Any, undo: ExitStack) -> None:

@@ -10,7 +10,7 @@ Begin with `route.py`, which `attach.py` gives to the engines and Trainers of ``
   `flat_weights.py` are for them, and `meeting.py` finds out whether all processes ask for a state dict.
   `flat_sums.py` has a host's sums of their gradients, and `streams.py` orders those kernels between a model's streams.
 - `accumulated.py` notices if a loop changes DeepSpeed's gradients between the passes of a step.
-- `backend.py` counts the collectives that DeepSpeed still makes itself.
+- `backend.py` reaches the collectives that DeepSpeed still makes itself.
 
 DeepSpeed is imported only inside functions, which run once the program has imported it.
 """

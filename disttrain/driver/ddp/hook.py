@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
+from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
@@ -116,6 +117,10 @@ class DDPRoute(GradientRoute):
         if self._loop is not None:
             self._lay_out(self._loop.weights.parameters)
 
+    @property
+    def synced_passes(self) -> int:
+        return self.exchanges
+
     def state(self) -> dict[str, Any]:
         return {"buckets": self._saved_buckets.numbers} if self._saved_buckets.numbers else {}
 
@@ -133,6 +138,7 @@ class DDPRoute(GradientRoute):
         return SimpleNamespace, (), {"reduce": None}
 
     # DDP requires the name `bucket`. State must not be keyed by its index: buckets are rebuilt after the first backward.
+    @uncompiled
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
         if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
@@ -239,6 +245,7 @@ class DDPRoute(GradientRoute):
         """A static graph always skips the same buckets. With reentrant checkpointing, it has many ends of backward."""
         return self._skips_buckets and not (self._is_static and self.exchanges >= PASSES_TO_LASTING_BUCKETS)
 
+    @uncompiled
     def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
         if self.exchanges == exchanges_before:
             self._end_the_pass()
@@ -283,6 +290,7 @@ class DDPRoute(GradientRoute):
             self._earlier.end_exchange()
             jobs.finish().as_torch_future().add_done_callback(partial(_copy_outcome, done))
 
+    @uncompiled
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
         """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""

@@ -68,6 +68,11 @@ class GradientRoute:
         return False
 
     @property
+    def synced_passes(self) -> int:
+        """The backward passes so far in which DDP has handed its buckets over. Without ``no_sync()``, a step has several."""
+        return 0
+
+    @property
     def needs_all_workers(self) -> bool:
         """Whether the exchange is part of a backward pass, in which a worker whose loop has ended cannot take part."""
         return False

@@ -196,7 +196,7 @@ class FSDPRoute(ShardsInTheStep):
     def _after_forward(self, root: nn.Module, _: Any, output: Any) -> None:
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.register_hook(lambda _: self._begin_backward())  # type: ignore[no-untyped-call]
+                leaf.register_hook(uncompiled(lambda _: self._begin_backward()))  # type: ignore[no-untyped-call]
 
     def _post_backward(self, parameters: Sequence[Tensor], original: Callable[..., None], /, *arguments: Any) -> None:
         """Runs FSDP's reduction of some ``parameters``."""
@@ -225,7 +225,7 @@ class FSDPRoute(ShardsInTheStep):
             loop.weights.before_exchange(loop.counts.steps + 1)  # the step has not been counted yet
         queue = Variable._execution_engine.queue_callback
         # Queued from a callback, it runs after all that the pass itself will queue, such as FSDP's last reduction.
-        queue(lambda: queue(self._end_backward))
+        queue(lambda: queue(uncompiled(self._end_backward)))
 
     @torch.no_grad()
     def _after_reduction(self, parameter: Tensor) -> None:
