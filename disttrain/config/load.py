@@ -270,7 +270,7 @@ def _read_recorded_shares(settings: Settings) -> None:
         return
     training = settings.tree["training"]
     training["shares"] = recorded["shares"]
-    if training.get("pace", "auto") == "auto" or settings.stamp:  # a stored config names every value, also unchosen ones
+    if training.get("pace", "auto") in ("auto", "skip") or settings.stamp:  # a stored config also names unchosen values
         training["pace"] = recorded["pace"]
         settings.origins["training", "pace"] = settings.origin(key)
 

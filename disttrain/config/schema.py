@@ -85,9 +85,10 @@ class TrainingConfig(Config):
     shares: Literal["auto", "equal"] | tuple[Ratio, ...] | tuple[tuple[Count, tuple[CountOrZero, ...]], ...] = "auto"
     """Each worker's part of the batch. auto: equal, until workers prove to differ in speed; then in proportion to it. [3, 1]: in
     this ratio. A run's folder: as in that run. [[1, [16, 16]], [9, [24, 8]]]: so many samples from these steps on."""
-    pace: Literal["auto", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
+    pace: Literal["auto", "skip", "equal"] | tuple[Count, ...] | tuple[tuple[Count, tuple[Count, ...]], ...] = "auto"
     """Each worker's part of the steps, under strategies with rounds. auto: a slower worker skips steps, if a smaller share is
-    not possible. equal: all make every step. Lists are as for shares."""
+    not possible; in a fixed run, only if the others take its samples. skip: also if nobody trains on them. equal: all make every
+    step. Lists are as for shares."""
     sharding: Literal["none", "fsdp", "full"] = "none"
     """fsdp: several processes are one worker, and each holds a part of the model, its gradients and all state. Under ddp these
     are all processes; under any other strategy, those of a host. Hosts of an elastic run may differ in it. full: all processes of

@@ -92,7 +92,7 @@ class Starter:
     def _weigh_workers(self, balancer: Balancer) -> None:
         """Gives the balancer each worker's batch size and number of samples, which decide its weight in a mean."""
         request = self.request
-        counts_by_step = {step: list(counts) for step, counts in given_pace(request.pace)}  # empty for "auto" and "equal"
+        counts_by_step = {step: list(counts) for step, counts in given_pace(request.pace)}  # empty for a word such as "auto"
         pace = str(counts_by_step or request.pace)
         everybody = self._exchange_sizes({"pace": pace, "batch": request.batch_size, "samples": request.samples})
         other_paces = {worker["pace"] for worker in everybody} - {pace}

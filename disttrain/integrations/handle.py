@@ -146,7 +146,7 @@ class Handle:
         return self._started().membership
 
     def trains(self) -> bool:
-        """Returns whether this worker trains in the next step. A loop that asks lets a slower worker make fewer steps.
+        """Returns whether this worker trains in the next step. A slower one skips some, if ``pace`` allows it.
 
         ::
 

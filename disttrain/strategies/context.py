@@ -35,6 +35,8 @@ class RunContext:
     """Whether the loop lets torch average gradients, for a strategy that has the choice."""
     knows_the_loop = True
     """Whether the loop is ours or a Trainer's, and so never decides by a gradient whether to make a step."""
+    waits_for_the_slowest = False
+    """Whether a slower worker never gets less work, so that rounds would wait for it too. It is set before the first step."""
     has_sparse_gradients = False
     """Whether some gradients are sparse, which only torch's own all-reduce averages."""
     may_be_late = False

@@ -1,7 +1,7 @@
-"""Trainers of transformers on workers of different speeds, with no setting: which share of the sum of their speeds do they reach?
+"""Trainers of transformers on workers of different speeds that skip steps: which share of the sum of their speeds do they reach?
 
     python -m simulations.benchmarks.uneven_trainers [--slowness 1,3 1,2,4] [--doors torchrun join] [--strategy thin_link]
-        [--pace auto] [--steps 240] [--step-seconds 0.1]
+        [--pace skip] [--steps 240] [--step-seconds 0.1]
 
 A step is a tiny model's, stretched by sleeping to the worker's multiple of ``--step-seconds``. The Trainer logs every 10 steps.
 Sites that join meet at a hub on the loopback. Prints the steps that all workers together make in a second, against the fastest
@@ -99,7 +99,7 @@ def main() -> None:
     )
     parser.add_argument("--doors", nargs="+", default=["torchrun", "join"], choices=["torchrun", "join"])
     parser.add_argument("--strategy", default="thin_link")
-    parser.add_argument("--pace", default="auto", choices=["auto", "equal"])
+    parser.add_argument("--pace", default="skip", choices=["skip", "equal"])
     parser.add_argument("--steps", type=int, default=240)
     parser.add_argument("--step-seconds", type=float, default=0.1)
     options = parser.parse_args()

@@ -87,9 +87,10 @@ def test_counts_by_hand_give_the_mean_by_samples_and_resume_bitwise(pair):
 
 
 def slows_down_and_recovers(folder):
-    whole = plain(176, lambda step: 6 if 16 <= step < 80 else 1, STEP_SECONDS, saves_at=60)
+    whole = plain(176, lambda step: 6 if 16 <= step < 80 else 1, STEP_SECONDS, saves_at=60, pace="skip")
     record = json.loads(json.dumps(whole["summary"]["pace"]))
-    return whole, plain(176, pace=record), plain(64, state=whole["state"]), plain(176, pace=record, state=whole["state"])
+    state = whole["state"]
+    return whole, plain(176, pace=record), plain(64, state=state, pace="skip"), plain(176, pace=record, state=state)
 
 
 @pytest.mark.timed  # beside other tests, a worker that has recovered may still seem slower
@@ -112,7 +113,7 @@ def test_counts_follow_a_change_of_speed_and_their_record_repeats_the_run(launch
 
 @situation
 def equal(folder):
-    return plain(96, seconds=STEP_SECONDS / 2), plain(96, asks=False, pace="equal")
+    return plain(96, seconds=STEP_SECONDS / 2, pace="skip"), plain(96, asks=False, pace="equal")
 
 
 def test_equal_workers_make_every_step_and_count_equally(pair):
@@ -295,7 +296,7 @@ def test_data_in_a_fixed_order_are_all_seen_and_logs_make_nobody_wait(pair):
 def trainers_measure(folder):
     seconds = STEP_SECONDS * (1, 4)[rank()]
     arguments = {"max_steps": 56, "save_strategy": "no", "logging_steps": 10}
-    return [trained(own(folder), Regression(seconds, gathers), **arguments) for gathers in (False, True)]
+    return [trained(own(folder), Regression(seconds, gathers), "skip", **arguments) for gathers in (False, True)]
 
 
 def test_trainers_find_their_counts_unless_their_step_has_a_collective(pair):

@@ -28,7 +28,7 @@ class Loop:
         self.module, self.rank, self.scaler = network(), world.rank, scaler or torch.amp.GradScaler("cpu", enabled=False)
         self.model = DistributedDataParallel(self.module) if in_ddp else self.module
         self.optimizer = torch.optim.AdamW(self.module.parameters(), lr=0.01)
-        self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, pace="equal", **settings)
+        self.exchange = disttrain.attach(self.model, self.optimizer, strategy, scaler=scaler, **{"pace": "equal"} | settings)
         self.exchange.attached.strategy.context.knows_the_loop |= is_known  # as in a Trainer, so that auto may take the delay
 
     def batch(self, step):

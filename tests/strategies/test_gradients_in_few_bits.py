@@ -290,9 +290,9 @@ def test_auto_takes_no_delay_in_a_loop_that_it_does_not_know(workers):
     assert "has chosen thin_link" in text
 
 
-def at_uneven_speeds(world):
+def at_uneven_speeds(world, pace):
     with logged() as lines:
-        loop = Loop(world, "auto", link="10gbit", adapts=False)
+        loop = Loop(world, "auto", link="10gbit", adapts=False, pace=pace)
         loop.module.register_forward_hook(lambda *_: time.sleep(0.2 * world.rank))
         loop.train(range(6))
         loop.exchange.finish()
@@ -300,6 +300,10 @@ def at_uneven_speeds(world):
 
 
 def test_auto_says_why_uneven_workers_get_rounds_on_a_fast_link(workers):
-    text = workers(2, at_uneven_speeds)[0]
+    text = workers(2, at_uneven_speeds, "skip")[0]
     assert "has chosen thin_link" in text
     assert "so it would wait for gradients" in text
+
+
+def test_uneven_workers_that_make_every_step_average_gradients_on_a_fast_link(workers):
+    assert "has chosen gradients in every step" in workers(2, at_uneven_speeds, "auto")[0]

@@ -2,7 +2,8 @@
 
 Each worker times windows of a few steps, and its timing of one window is an *effort*. All workers receive the same efforts after
 the same step (`driver/status.py`), and so change the table of work alike. If the loop takes its batches from the table, slower
-workers get smaller shares. They skip steps if the loop makes its own batches, or if even the smallest share takes them too long.
+workers get smaller shares. They skip steps if even the smallest share takes them too long, and the others take their samples. If
+the loop makes its own batches, those of skipped steps are lost, so a fixed run skips steps only if the user asks for that.
 Either way the strategy learns how much work is behind each step. A simulation only follows the table that it was given.
 
 The table of work (`allocation.py`) has a row for each step.
@@ -24,7 +25,7 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.driver.balance.allocation import Allocation, Change, Row, divide_up, gradient_weights
 from disttrain.driver.balance.messages import BalanceReporter
-from disttrain.driver.balance.settings import BatchRules, PaceSetting, check_pace, given_pace, why_no_skipping
+from disttrain.driver.balance.settings import MEASURED_PACES, BatchRules, PaceSetting, check_pace, given_pace, why_no_skipping
 from disttrain.driver.balance.speeds import FULL, Speed, SpeedEvidence, counts_for, rows, shares_for, times_to_skip_by
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of, steps_late, trains_on
@@ -40,6 +41,7 @@ MOST_AHEAD = 4
 """The most steps for which a script may prefetch batches. If it is further ahead, it takes several batches for each step."""
 ASK = "put forward and backward under `if exchange.trains():`, or `if run.trains():`, and leave optimizer.step() outside"
 """The fix for a loop that cannot skip steps."""
+LOSES_SAMPLES = 'nobody would train on the batches that it skips: to allow that, set attach(pace="skip") or training.pace=skip'
 
 
 class CountsSteps(Protocol):
@@ -90,7 +92,8 @@ class Balancer:
         self.slowest_step_seconds = 0.0
         self.fastest_step_seconds = 0.0
         self._is_active = False
-        self._sets_pace = False  # whether the pace is "auto"
+        self._sets_pace = False  # whether the pace follows the speeds
+        self._may_lose_samples = False
         self._was_told_to_skip = False
         self._has_own_data = False
         self._earlier_steps = 0  # of a resumed loop that counts from 0 again
@@ -111,7 +114,7 @@ class Balancer:
         """Begins to balance. All workers must call it with the same settings, before they restore a checkpoint.
 
         Args:
-            pace: "auto", "equal", or the workers' counts: see :data:`PaceSetting`.
+            pace: "auto", "skip", "equal", or the workers' counts: see :data:`PaceSetting`.
             batches: a config's rules, which apply from :meth:`divide_batches` on, or the sizes of a loop's own batches.
             say: shows a message.
             trusts_clock: whether time in the operating system's run queue counts as slowness, as when sleep emulates compute.
@@ -128,8 +131,11 @@ class Balancer:
             with users_mistakes("training." if isinstance(batches, BatchRules) else ""):
                 self.table.pace = given_pace(pace)
                 check_pace(self.table.pace, self._strategy)
-            self._sets_pace = pace == "auto"
+            self._sets_pace = pace in MEASURED_PACES
+            self._may_lose_samples = pace != "auto" or world.elastic
             self.measures = self._strategy.lockstep
+            has_own_batches = not isinstance(batches, BatchRules) and not world.elastic
+            self._strategy.context.waits_for_the_slowest = has_own_batches and pace in ("auto", "equal")
         self._messages = BalanceReporter(world, say)
         self._trusts_clock = trusts_clock
         self._weighs_gradients = weighs_gradients
@@ -433,7 +439,10 @@ class Balancer:
             return "no other worker has its data; if these may count less, set training.pace by hand, such as [3, 1]"
         if rounds_of(self._strategy).cadence.reach < SHORTEST_REACH:
             return "the workers meet in almost every step: choose a longer period or delay"
-        return self._why_not_this_loop if self._cannot_skip else ""
+        if self._cannot_skip:
+            return self._why_not_this_loop
+        others_take_over = self.rules.fills_gaps and bool(self.table.usual(self.step + 1).samples)  # only pooled slots move
+        return "" if others_take_over or self._may_lose_samples else LOSES_SAMPLES
 
     @property
     def _why_not_this_loop(self) -> str:
@@ -490,6 +499,8 @@ class Balancer:
                 self._evidence.restore(saved["evidence"])
             if self._sets_pace:
                 self.table.pace = _changes(saved["record"] or ())
+                if self.table.has_skips(self.step + 1) and not (self.rules.fills_gaps or self._may_lose_samples):
+                    self.table.change_pace(self.step + 1, [FULL] * self._world.size)
         self._last_window = self.tick
         self.prepare()
 

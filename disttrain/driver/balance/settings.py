@@ -16,8 +16,10 @@ from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.world import World
 
 SharesSetting: TypeAlias = Literal["auto", "equal"] | tuple[float, ...] | tuple[Change, ...]
-PaceSetting: TypeAlias = Literal["auto", "equal"] | Sequence[int] | Sequence[Change] | Mapping[int, Sequence[int]]
+PaceSetting: TypeAlias = Literal["auto", "skip", "equal"] | Sequence[int] | Sequence[Change] | Mapping[int, Sequence[int]]
 """The workers' counts: one list for all steps, or several lists, each with the first step for which it holds."""
+MEASURED_PACES = ("auto", "skip")
+"""The values of ``pace`` that follow the workers' speeds. In a fixed run, ``auto`` skips no step whose samples would be lost."""
 LEAST_RATIO = 1e-6
 MOST_RATIO = 1e9
 """The bounds of a worker's number in a plain list, such as ``[3, 1]``."""
@@ -28,7 +30,8 @@ def by_worker(value: Any, are_counts: bool) -> Any:
 
     A bad value raises a single ValueError. pydantic would report one for each form that the setting may have.
     """
-    if isinstance(value, str) and value in ("auto", "equal"):
+    words = (*MEASURED_PACES, "equal") if are_counts else ("auto", "equal")
+    if isinstance(value, str) and value in words:
         return value
     if isinstance(value, list | tuple) and value:
         kinds = (int,) if are_counts else (int, float)
@@ -40,7 +43,8 @@ def by_worker(value: Any, are_counts: bool) -> Any:
                 raise ValueError("must have rising steps")
             return tuple((step, tuple(numbers)) for step, numbers in value)
     numbers = "a positive whole number" if are_counts else "a positive number"
-    raise ValueError(f'must be "auto", "equal", {numbers} for each worker such as [3, 1], or lists by step: [[9, [24, 8]]]')
+    quoted = ", ".join(f'"{word}"' for word in words)
+    raise ValueError(f"must be {quoted}, {numbers} for each worker such as [3, 1], or lists by step: [[9, [24, 8]]]")
 
 
 def _is_change(entry: Any, are_counts: bool) -> bool:

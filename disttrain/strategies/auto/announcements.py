@@ -79,7 +79,8 @@ class ChoiceAnnouncer:
         """Whether the link would suit gradients, but the workers' speeds do not."""
         estimates = self._estimates
         measures = estimates.measures
-        if estimates.load.elastic or are_even(measures.step, measures.fastest_step):
+        is_no_reason = estimates.load.elastic or self._strategy.context.waits_for_the_slowest
+        if is_no_reason or are_even(measures.step, measures.fastest_step):
             return False
         return estimates.way_to_begin(estimates.link, counted_steps(self._strategy)) is not None
 

@@ -273,7 +273,9 @@ class Chooser:
         measures = self._estimates.measures
         is_averaging = self.choice.mode == ExchangeMode.GRADIENTS
         is_possible = self._strategy.averages_gradients and not self._has_skips and (is_averaging or measures.fingerprints == 1)
-        return is_possible and are_even(measures.step, measures.fastest_step, is_averaging)
+        return is_possible and (
+            self._context.waits_for_the_slowest or are_even(measures.step, measures.fastest_step, is_averaging)
+        )
 
     def _decide_what_is_feasible(self) -> RoundSettings | Gradients:
         """Decides for the present link. If that needs delayed gradients and the run cannot have them, decides without them."""

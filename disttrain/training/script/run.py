@@ -354,7 +354,7 @@ class Run(Session):
             yield is_last
 
     def trains(self) -> bool:
-        """Returns whether this worker trains in the next step. A slower one skips some steps, if its script asks this.
+        """Returns whether this worker trains in the next step. A slower one skips some, if ``training.pace`` allows it.
 
         It is for scripts with batches of their own. Put forward and backward under ``if run.trains():``, and leave
         ``optimizer.step()`` and :meth:`record` outside.

@@ -103,7 +103,7 @@ def test_a_share_grows_only_as_far_as_memory_allows_and_shrinks_to_it(balancer_o
 
 
 def test_beside_a_worker_whose_batches_have_one_size_all_reach_its_decisions(balancer_of):
-    whole, sharded = balancer_of(*ROUNDS), balancer_of(*ROUNDS)
+    whole, sharded = (balancer_of(*ROUNDS, "training.pace=skip") for _ in range(2))
     assert decide(whole, 4, 1, 3) == [24, 8]
     sharded.table.own_batches = Row(16)
     for balancer in (whole, sharded):
@@ -113,6 +113,16 @@ def test_beside_a_worker_whose_batches_have_one_size_all_reach_its_decisions(bal
     assert whole.table.usual(80).is_even
     assert whole.table.pace
     assert whole.table.pace == sharded.table.pace
+
+
+@pytest.mark.parametrize(("batch_size", "skips"), [(32, True), (2, False)])
+def test_by_default_a_worker_skips_steps_only_if_the_others_take_its_samples(balancer_of, batch_size, skips):
+    balancer = balancer_of(*ROUNDS, f"training.batch_size={batch_size}")
+    decide(balancer, 8, 1, 200)
+    assert balancer.table.has_skips(9) == skips
+    for balancer.counts.steps in range(8, 40):
+        balancer.prepare()
+        assert balancer.row.of(0) + balancer.row.of(1) == batch_size
 
 
 def test_batch_norm_keeps_two_samples_for_each_process_of_a_sharded_worker(balancer_of):

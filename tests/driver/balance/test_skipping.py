@@ -61,17 +61,17 @@ def test_a_record_is_read_from_json():
 
 @pytest.mark.parametrize("setting", ["fast", False, None, 3, [], [3, 0], [1.5, 1], {"first": [1, 1]}, {1: 2}])
 def test_other_settings_are_refused(setting):
-    with pytest.raises(ValueError, match='pace must be "auto", "equal"'):
+    with pytest.raises(ValueError, match='pace must be "auto", "skip", "equal"'):
         given_pace(setting)
 
 
-def balanced(**settings):
+def balanced(pace="skip", **settings):
     """The first of two workers, which is told what both have measured."""
     strategy = strategies["thin_link"](**settings).build()
     layout = lay_out([("weight", torch.zeros(64))])
     strategy.begin(torch.zeros(2, layout.d), layout, StackedWorld(2))
     balancer, words = Balancer(strategy, StepCounts()), []
-    balancer.begin(say=words.append)
+    balancer.begin(pace, say=words.append)
     return balancer, strategy, words
 
 
@@ -100,6 +100,23 @@ def test_a_worker_that_skips_steps_is_told_what_becomes_of_its_own_data(seconds)
     for _ in range(2):
         receive_efforts(balancer, seconds, 0.1)
     assert words[0].endswith("Data that only it has count for less. With pace=equal, all make every step")
+
+
+def test_by_default_no_step_is_skipped_whose_batches_would_be_lost():
+    balancer, strategy, words = balanced(pace="auto")
+    for _ in range(4):
+        receive_efforts(balancer, 0.4, 0.1)
+    assert (balancer.table.pace, strategy.work, len(words)) == ([], None, 1)
+    assert 'set attach(pace="skip")' in words[0]
+
+
+@pytest.mark.parametrize(("pace", "skips"), [("auto", False), ("skip", True)])
+def test_a_run_that_has_skipped_steps_goes_on_with_that_only_if_it_is_asked_to(pace, skips):
+    earlier, resumed = balanced()[0], balanced(pace)[0]
+    for _ in range(2):
+        receive_efforts(earlier, 0.4, 0.1)
+    resumed.restore(earlier.state() | {"step": 16})
+    assert [resumed.table.has_skips(step) for step in (16, 17)] == [True, skips]
 
 
 def test_with_own_data_a_slower_worker_makes_every_step_and_counts_by_its_samples():
