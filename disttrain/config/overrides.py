@@ -7,15 +7,16 @@ import importlib
 import os
 import sys
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
 from disttrain.core.component import ComponentConfig, classes_at
-from disttrain.core.settings.paths import dotted
+from disttrain.core.settings.paths import KeyPath, Origin, dotted
 from disttrain.core.settings.validation import (
     BARE_NAME,
     COMMAND_LINE,
+    KEPT,
     M,
     Settings,
     error_of,
@@ -23,6 +24,8 @@ from disttrain.core.settings.validation import (
     name_components,
     validate,
 )
+from disttrain.optim import OptimizerConfig, optimizers
+from disttrain.optim.swapping import WrittenOptimizer, kept_settings, why_a_rate_is_needed
 from disttrain.recording.yaml import ParsedYaml, read_yaml
 
 Keys = tuple[str, ...]
@@ -42,7 +45,8 @@ def override(settings: Settings, overrides: Sequence[str], model: type[BaseModel
 
     Overriding a component's ``name`` gives it the new class's defaults. The file's settings for the old class are dropped, with a
     notice, except those that both classes list in ``lasting``, such as a tokenizer and its revision. These belong together, so
-    overriding one of them drops the others too.
+    overriding one of them drops the others too. Another optimizer keeps the rates and decays that it is not given, also if its
+    whole section is overridden.
     """
     given: dict[Keys, ParsedYaml] = {}
     for text in overrides:
@@ -58,31 +62,68 @@ def override(settings: Settings, overrides: Sequence[str], model: type[BaseModel
         else:
             given[keys] = read_yaml(value, keys, lambda line: COMMAND_LINE)
             settings.problems += given[keys].problems
+    old_optimizers = {path: dict(settings.get(path)) for path in settings.components if _is_an_optimizer(settings, path, model)}
+    dropped: list[_Dropped] = []
     for keys, reading in given.items():
         if keys[-1] == "name" and keys[:-1] in settings.components:
-            _drop_other_class(settings, keys[:-1], reading.value, given, model)
+            dropped += _drop_other_class(settings, keys[:-1], reading.value, given, model)
     for keys, reading in given.items():
         _set(settings, keys, reading)
+    for path, old in old_optimizers.items():
+        _keep_rates(settings, path, old)
+    for section, change, lost, origin in dropped:
+        if lost := [key for key in lost if settings.origins.get((*section, key)) != KEPT]:
+            settings.notices.append(f"{change}, so its settings no longer apply: {', '.join(lost)} ({origin})")
 
 
-def _drop_other_class(settings: Settings, section: Keys, name: Any, given: Collection[Keys], model: type[BaseModel]) -> None:
-    """Empties a component's section if the file wrote it for another class than ``name``. A notice lists the lost settings."""
+class _Dropped(NamedTuple):
+    """The settings that a file has written for a class which an override replaces."""
+
+    section: Keys
+    change: str
+    keys: list[str]
+    origin: Origin
+
+
+def _is_an_optimizer(settings: Settings, path: KeyPath, model: type[BaseModel]) -> bool:
+    classes = classes_at(path, settings.tree, model)
+    return isinstance(settings.get(path), dict) and len(classes) == 1 and issubclass(classes[0], OptimizerConfig)
+
+
+def _keep_rates(settings: Settings, path: KeyPath, before: dict[str, Any]) -> None:
+    """Gives the optimizer at ``path`` the rates and decays that it lacks, if it has replaced another one."""
+    names = before.get("name"), settings.get((*path, "name"))
+    if names[0] == names[1] or not all(name in optimizers.names() for name in names):
+        return
+    old = WrittenOptimizer(optimizers[before["name"]], before)
+    new = WrittenOptimizer(optimizers[names[1]], settings.get(path))
+    if reason := why_a_rate_is_needed(old, new):
+        settings.add_problem((*path, "lr"), f"must be given, because {reason}", COMMAND_LINE)
+    for (*outer, key), value in kept_settings(old, new).items():
+        section = settings.get(path).setdefault(outer[0], {}) if outer else settings.get(path)
+        if isinstance(section, dict):  # or else validation reports it
+            section[key] = value
+            settings.origins[*path, *outer, key] = KEPT
+
+
+def _drop_other_class(
+    settings: Settings, section: Keys, name: Any, given: Collection[Keys], model: type[BaseModel]
+) -> list[_Dropped]:
+    """Empties a component's section if the file wrote it for another class than ``name``."""
     written = settings.get(section)
     old = (written or {}).get("name")
     if old in (None, name):  # None: the section names no class, or was dropped with an enclosing component
-        return
+        return []
     lasting = _lasting(classes_at(section, settings.tree, model), name)
     kept = {} if any((*section, key) in given for key in lasting) else {key: written[key] for key in lasting if key in written}
     origins = {(*section, key): settings.origin((*section, key)) for key in kept}
-    if dropped := [key for key in written if (*section, key) not in given and key not in kept]:
-        settings.notices.append(
-            f"{dotted(section)}.name={name} replaces {old}, so its settings no longer apply: {', '.join(dropped)} "
-            f"({settings.origin(section)})"
-        )
+    lost = [key for key in written if (*section, key) not in given and key not in kept]
+    dropped = _Dropped(section, f"{dotted(section)}.name={name} replaces {old}", lost, settings.origin(section))
     written.clear()
     _forget_origins_inside(settings, section)
     written |= kept
     settings.origins |= origins | {section: COMMAND_LINE}
+    return [dropped]
 
 
 def _lasting(classes: Sequence[type], name: Any) -> list[str]:

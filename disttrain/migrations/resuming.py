@@ -15,7 +15,7 @@ from disttrain.core.component import ComponentConfig, Config
 from disttrain.core.errors import UserError
 from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.core.settings.paths import KeyPath, dotted, leaves
-from disttrain.core.settings.validation import DEFAULT, STORED, Settings
+from disttrain.core.settings.validation import DEFAULT, KEPT, STORED, Settings
 from disttrain.migrations import format_1
 from disttrain.migrations.retired_settings import translate
 from disttrain.migrations.steps import config_in_checkpoint
@@ -90,11 +90,24 @@ def take_the_frame(settings: Settings, stored: Settings) -> None:
             _write(settings, usual, path, was)
     for path in sorted(settings.components):
         was, written = stored.get(path), settings.get(path)
+        if stored.get((*path, "name")) == settings.get((*path, "name")):
+            _leave_the_swap_as_it_was(settings, stored, path)
         if not isinstance(was, dict) or not isinstance(written, dict) or _is_set(settings, (*path, "name")):
             continue
         if was.get("name") != written.get("name") and dotted(path) not in left_out and not names_code(dotted(path), was):
             _tell(settings, path, was)
             _write(settings, usual, path, was | {key: each for key, each in written.items() if _is_set(settings, (*path, key))})
+
+
+def _leave_the_swap_as_it_was(settings: Settings, stored: Settings, section: KeyPath) -> None:
+    """Lets an optimizer that an override has chosen go on: it needs no rate, and gets no argument that its run has not had."""
+    if not _is_set(settings, (*section, "lr")):
+        settings.problems = [each for each in settings.problems if each.path != (*section, "lr")]
+    decay = (*section, "arguments", "weight_decay")
+    if settings.origins.get(decay) == KEPT:
+        del settings.get(decay[:-1])["weight_decay"], settings.origins[decay]
+        if stored.get(decay) is not None:
+            _write(settings, {}, decay, stored.get(decay))
 
 
 def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
@@ -162,7 +175,7 @@ def _following_a_change(settings: Settings, config: Config, stored: Tree, path: 
 
 def _is_set(settings: Settings, path: KeyPath) -> bool:
     """Whether the user has written the setting at ``path``, or one inside it. A section's own origin does not count for it."""
-    return any(origin != DEFAULT for written, origin in settings.origins.items() if written[: len(path)] == path)
+    return any(origin not in (DEFAULT, KEPT) for written, origin in settings.origins.items() if written[: len(path)] == path)
 
 
 def _at(tree: Tree, path: KeyPath) -> Any:

@@ -2,7 +2,7 @@
 
 Begin with ``base.py``, which sorts parameters into groups and has the base of all optimizers' configs. ``torch_optimizers.py``
 has the configs of AdamW, SGD and imported classes, and ``schedules.py`` the schedules. ``several.py`` makes several
-optimizers act as one, and ``probing.py`` steps a small copy of an imported one.
+optimizers act as one, ``probing.py`` steps a small copy of an imported one, and ``swapping.py`` lets one replace another.
 
 ``muon.py``, ``soap.py`` and ``cosmos.py`` hold only their mathematics. Their common step loop is in ``matrix_optimizer.py``,
 which uses ``matrices.py`` to find the matrices, ``matrix_stacks.py`` to batch them, ``host_sharding.py`` and ``owned_state.py``

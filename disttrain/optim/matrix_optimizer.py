@@ -156,6 +156,12 @@ class MatrixOptimizer(Optimizer):
         if group.get("ns_dtype") == AUTO:
             group["ns_dtype"] = self._auto_dtype.choose_for(len(self.param_groups) - 1, self._device)
 
+    def note_a_part_of(self, group: Group) -> None:
+        """Notes that the last group was split off ``group``, so that the workers agree on its ``ns_dtype`` too."""
+        numbers = self._auto_dtype.group_numbers
+        if any(self.param_groups[number] is group for number in numbers):
+            numbers.append(len(self.param_groups) - 1)
+
     def _with_settings(self, given: Group) -> Group:
         """Returns the ``given`` group with its role, its algorithm and all of that algorithm's settings filled in."""
         role = given.get("role", "matrix")

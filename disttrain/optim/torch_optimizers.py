@@ -109,7 +109,9 @@ class ImportedOptimizerConfig(Imported, OptimizerConfig):
         if not rest:
             return own
         adamw = AdamWConfig(lr=self.adamw_lr or ADAMW_LR).over(rest, module)
-        return SeveralOptimizers([own, adamw])
+        both = SeveralOptimizers([own, adamw])
+        both.defaults["lr"] = self.lr  # transformers' schedules relate their min_lr to it
+        return both
 
     def takes_only_matrices(self, module: nn.Module) -> bool:
         """Whether an AdamW steps all parameters of ``module`` but its weight matrices."""
@@ -121,6 +123,12 @@ class ImportedOptimizerConfig(Imported, OptimizerConfig):
             return False
         device = trained[0].device
         return not self._can_step(axes, device) and self._can_step((2,), device)
+
+    @property
+    def refuses_vectors(self) -> bool:
+        """Whether the class takes only matrices, so that nearly every model needs an AdamW beside it."""
+        cpu = torch.device("cpu")
+        return not self._can_step((1, 2), cpu) and self._can_step((2,), cpu)
 
     def _can_step(self, axes: tuple[int, ...], device: torch.device) -> bool:
         """Tries the class on small parameters that have these numbers of ``axes``."""

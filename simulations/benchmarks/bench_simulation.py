@@ -59,7 +59,7 @@ def main() -> None:
         ["strategy.name=ddp"],
         ["strategy.name=ddp_cast"],
         ["model.hidden=[256, 256]"],
-        ["model.hidden=[256, 256]", "optimizer.name=adamw"],
+        ["model.hidden=[256, 256]", "optimizer={name: adamw, lr: 1e-3, weight_decay: 0.1}"],
     ):
         command = [sys.executable, "-m", __spec__.name, "--workers", str(options.workers), "--memory-of", *overrides]
         subprocess.run(command, check=True)

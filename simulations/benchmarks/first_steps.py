@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from disttrain.optim import optimizers
 from disttrain.strategies import strategies
 from simulations.shared.comparisons import compare
 
@@ -35,7 +36,8 @@ def main() -> None:
     arguments += ["--budget", f"{options.budget / len(options.optimizers):f}min", *MODEL]
     for optimizer in options.optimizers:
         with tempfile.TemporaryDirectory() as folder:
-            rows = compare("digits.yaml", Path(folder), options.strategies, *arguments, f"optimizer.name={optimizer}")["rows"]
+            at_its_defaults = f"optimizer={optimizers[optimizer].model_validate({}).model_dump_json()}"
+            rows = compare("digits.yaml", Path(folder), options.strategies, *arguments, at_its_defaults)["rows"]
         print(f"far behind with {optimizer}, and silent: {', '.join(behind_in_silence(rows)) or 'none'}\n", flush=True)
 
 

@@ -142,9 +142,62 @@ def test_a_url_as_the_runs_folder_is_refused_unless_a_run_has_stored_it(load):
 
 
 def test_a_swapped_class_takes_its_own_defaults(load):
-    loaded = load(QUICKSTART, "optimizer.name=sgd")
+    loaded = load("optimizer: {name: muon, lr: 0.5, momentum: 0.5}", "optimizer.name=sgd", "optimizer.lr=0.1")
     assert loaded.config.optimizer == SGDConfig()
-    assert loaded.notices == ("optimizer.name=sgd replaces muon, so its settings no longer apply: lr, adamw_lr (run.yaml:3)",)
+    assert loaded.notices == ("optimizer.name=sgd replaces muon, so its settings no longer apply: momentum (run.yaml:1)",)
+
+
+ADAMW = "{name: adamw, lr: 2e-5, weight_decay: 0.01}"
+OF_MATRICES = {"lr": 2e-5, "adamw_lr": 2e-5, "weight_decay": 0.01, "adamw_weight_decay": 0.01}
+IMPORT = "optimizer.name=import optimizer.target=torch.optim"
+
+
+@pytest.mark.parametrize(
+    ("old", "overrides", "expected"),
+    [
+        (ADAMW, "optimizer.name=cosmos", OF_MATRICES),
+        (ADAMW, "optimizer=soap", OF_MATRICES),
+        (ADAMW, 'optimizer={"name":"muon"}', OF_MATRICES),
+        (ADAMW, "optimizer.name=muon optimizer.lr=1e-4", OF_MATRICES | {"lr": 1e-4}),
+        (ADAMW, "optimizer.weight_decay=0 optimizer.name=muon", OF_MATRICES | {"weight_decay": 0}),
+        ("{}", "optimizer.name=soap", {"lr": 1e-3, "adamw_lr": 1e-3, "weight_decay": 0.1}),
+        (
+            "{name: muon, adamw_lr: 1e-5, adamw_weight_decay: 0}",
+            "optimizer=cosmos",
+            {"lr": 4e-3, "adamw_lr": 1e-5, "adamw_weight_decay": 0},
+        ),
+        ("{name: muon, lr: 8e-3, adamw_lr: 1e-5}", "optimizer=adamw", {"lr": 8e-3}),
+        ("{name: sgd}", "optimizer=muon optimizer.lr=2e-5", OF_MATRICES | {"weight_decay": 0, "adamw_weight_decay": 0}),
+        (ADAMW, "optimizer=sgd optimizer.lr=0.5", {"lr": 0.5, "weight_decay": 0.01}),
+        ("{name: adamw}", "optimizer=sgd optimizer.lr=0.5", {"weight_decay": 0}),
+        (ADAMW, f"{IMPORT}:RAdam", {"lr": 2e-5, "adamw_lr": None, "arguments": {"weight_decay": 0.01}}),
+        (ADAMW, f"{IMPORT}:Muon", {"lr": 2e-5, "adamw_lr": 2e-5, "arguments": {"weight_decay": 0.01}}),
+        (ADAMW, f"{IMPORT}:Rprop", {"lr": 2e-5, "arguments": {}}),
+        ("{name: import, target: 'torch.optim:AdamW', lr: 2e-5}", "optimizer=muon", OF_MATRICES),
+        ("{name: sgd, lr: 0.5}", f"{IMPORT}:SGD", {"lr": 0.5}),
+    ],
+)
+def test_another_optimizer_keeps_the_rates_and_decays_that_it_is_not_given(load, old, overrides, expected):
+    optimizer = load(f"optimizer: {old}", *overrides.split()).config.optimizer
+    assert {key: getattr(optimizer, key) for key in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "overrides"),
+    [
+        (ADAMW, "optimizer=sgd"),
+        ("{name: sgd}", "optimizer=muon"),
+        ("sgd", 'optimizer={"name":"adamw"}'),
+        (ADAMW, f"{IMPORT}:SGD"),
+    ],
+)
+def test_sgd_and_the_others_do_not_take_each_others_rate(load, old, overrides):
+    with pytest.raises(ConfigError, match=r"^command line: optimizer\.lr: must be given, because \w+ replaces \w+, whose"):
+        load(f"optimizer: {old}", *overrides.split())
+
+
+def test_a_file_without_an_optimizer_has_no_rate_to_keep(load):
+    assert load("{}", "optimizer=sgd").config.optimizer == SGDConfig()
 
 
 def test_another_kind_of_files_keeps_the_tokenizer(load):
@@ -174,12 +227,12 @@ def test_naming_the_same_class_keeps_its_settings(load):
 
 
 def test_every_value_knows_where_it_comes_from(load):
-    loaded = load(QUICKSTART, "training.seed=3", "optimizer.name=sgd")
+    loaded = load(QUICKSTART, "training.seed=3", "optimizer.name=adamw")
     assert {key: loaded.origins[key] for key in ("model.width", "training.seed", "training.clip_norm", "optimizer.lr")} == {
         "model.width": "run.yaml:1",
         "training.seed": "command line",
         "training.clip_norm": "default",
-        "optimizer.lr": "default",
+        "optimizer.lr": "the replaced optimizer",
     }
     assert (loaded.origins["optimizer.name"], loaded.origins["run.name"]) == ("command line", "default")
 

@@ -150,7 +150,7 @@ def test_naming_the_class_that_it_is_anyway_drops_nothing():
 
 
 def test_nothing_to_drop_needs_no_notice():
-    assert override({"optimizer": {"name": "muon"}}, "optimizer.name=sgd").notices == []
+    assert override({"optimizer": {"name": "muon"}}, "optimizer.lr=1", "optimizer.name=sgd").notices == []
     assert override({}, "optimizer.name=sgd").notices == []
 
 

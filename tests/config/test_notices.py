@@ -72,14 +72,14 @@ def test_a_worker_logs_notices_only_when_its_messages_reach_the_screen(tmp_path,
         raise UserError("enough")
 
     config = tmp_path / "run.yaml"
-    config.write_text("model: {name: mlp}\ndata: {name: digits}\noptimizer: {name: muon, lr: 0.03}")
+    config.write_text("model: {name: mlp}\ndata: {name: digits}\noptimizer: {name: muon, momentum: 0.8}")
     monkeypatch.setattr("disttrain.training.worker.session.Session", end_here)
     monkeypatch.setattr(worker, "report_failure", lambda *_, **__: None)
     monkeypatch.setattr(worker, "preload", lambda *_: None)
     with logged() as said:
         monkeypatch.setattr(worker, "_show_messages", lambda folder: said.clear())
         worker.work([str(config), "optimizer.name=adamw"], StopRequest(), RankInfo(rank, 2, local_rank))
-    assert any("no longer apply: lr" in each for each in said) == is_told
+    assert any("no longer apply: momentum" in each for each in said) == is_told
 
 
 def test_a_bare_name_is_the_components_name(load):

@@ -18,6 +18,7 @@ from tests.integrations.sharded_trainers import digest, needs_a_trainer_with_fsd
 from tests.integrations.sites import loss_of, network
 from tests.integrations.trainers import trainer
 from tests.optim.sharded_modules import mesh_of
+from tests.swaps import swap_to
 from tests.training.host_runs import (
     EQUAL,
     RESUME,
@@ -32,7 +33,7 @@ from tests.training.host_runs import (
     summary,
 )
 
-FULL = ("training.sharding=full", "optimizer={name: adamw}", *EQUAL)
+FULL = ("training.sharding=full", *swap_to("adamw"), *EQUAL)
 UNCOMPRESSED = "strategy={name: compressed, compressor: {name: identity}, feedback: {name: none}, weight_bits: exact}"
 slow = pytest.mark.slow
 

@@ -24,6 +24,7 @@ from tests.integrations.sites import loss_of, network
 from tests.integrations.trainers import trainer
 from tests.optim.sharded_modules import mesh_of
 from tests.simulation.commands import simulate
+from tests.swaps import swap_to
 from tests.training.host_runs import (
     EQUAL,
     RESUME,
@@ -49,7 +50,7 @@ def simulated(config, folder, workers, *settings):
 
 
 def test_hosts_send_once_without_a_setting_equal_their_simulation_and_resume_bitwise(launched, config, tmp_path):
-    late = ("strategy.name=econtrol", "strategy.delay=1", "strategy.delay_after=2", "optimizer={name: adamw}", *EQUAL)
+    late = ("strategy.name=econtrol", "strategy.delay=1", "strategy.delay_after=2", *swap_to("adamw"), *EQUAL)
     runs = [("straight", *late), ("halves", *late, STOP), ("halves", *late, RESUME), ("apart", *late, "strategy.group_size=1")]
     succeed(launched(4, in_turn, config, tmp_path, runs, (2, 2)))
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
@@ -65,7 +66,7 @@ def test_hosts_send_once_without_a_setting_equal_their_simulation_and_resume_bit
 
 @pytest.mark.parametrize("strategy", ["co2, fits_link: false", pytest.param("gossip, period: 2", marks=slow)])
 def test_hosts_are_the_peers_of_rounds_without_a_setting(launched, config, tmp_path, strategy):
-    own = (f"strategy={{name: {strategy}}}", "optimizer={name: adamw}", *EQUAL)
+    own = (f"strategy={{name: {strategy}}}", *swap_to("adamw"), *EQUAL)
     runs = [("straight", *own), ("halves", *own, STOP), ("halves", *own, RESUME)]
     succeed(launched(4, in_turn, config, tmp_path, runs, (2, 2)))
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
@@ -157,16 +158,17 @@ def test_four_bits_resume_with_any_hosts(launched, config, tmp_path, more):
 @pytest.mark.parametrize(
     ("hosts", "strategy", "optimizer"),
     [
-        ((2, 1, 1), "econtrol, delay: 1, delay_after: 2", "cosmos, rank: 4"),
-        pytest.param((2, 2), "econtrol", "cosmos, rank: 4", marks=slow),
-        pytest.param((2, 2, 2), "compressed, compressor: {name: row_column}", "soap", marks=slow),
-        pytest.param((2, 2), "ddp_cast, delay: 1, delay_after: 2", "adamw", marks=slow),
+        ((2, 1, 1), "econtrol, delay: 1, delay_after: 2", swap_to("cosmos", rank=4)),
+        pytest.param((2, 2), "econtrol", swap_to("cosmos", rank=4), marks=slow),
+        pytest.param((2, 2, 2), "compressed, compressor: {name: row_column}", swap_to("soap"), marks=slow),
+        pytest.param((2, 2), "ddp_cast, delay: 1, delay_after: 2", swap_to("adamw"), marks=slow),
     ],
+    ids=lambda each: each[0].removeprefix("optimizer.name=") if isinstance(each, tuple) and isinstance(each[0], str) else None,
 )
 def test_sharded_hosts_learn_and_send_what_whole_ones_do_and_resume_bitwise(
     launched, config, tmp_path, hosts, strategy, optimizer
 ):
-    whole = (f"strategy={{name: {strategy}}}", f"optimizer={{name: {optimizer}}}", *EQUAL)
+    whole = (f"strategy={{name: {strategy}}}", *optimizer, *EQUAL)
     runs = [("straight", SHARDED, *whole), ("halves", SHARDED, *whole, STOP), ("halves", SHARDED, *whole, RESUME)]
     succeed(launched(sum(hosts), in_turn, config, tmp_path, runs, hosts))
     simulated(config, tmp_path / "rows", len(hosts), *whole)

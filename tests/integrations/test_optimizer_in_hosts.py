@@ -21,11 +21,12 @@ from tests.integrations.hosts import digest, quiet, rank, said
 from tests.integrations.sharded_trainers import let_accelerate_shard_on_cpus
 from tests.integrations.sites import line as line, network
 from tests.integrations.trainers import trainer
+from tests.swaps import swap_to
 from tests.training.host_runs import ECONTROL, EQUAL, RESUME, STOP, config as config, console, distance, in_turn, succeed
 
 slow = pytest.mark.slow
 COSMOS, DIVIDED, IN_16_BITS = (
-    (f"optimizer={{name: cosmos, rank: 4, ns_dtype: float32, sharding: {sharding}}}", "model.layers=1", *EQUAL)
+    (*swap_to("cosmos", rank=4, ns_dtype="float32", sharding=sharding), "model.layers=1", *EQUAL)
     for sharding in ("null", "float32", "bfloat16")
 )
 ROUNDING = 1e-5

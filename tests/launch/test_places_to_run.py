@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 from disttrain.hub.protocol.run_state import has_begun
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
 from tests.launch.launchers import ROOT, TORCHRUN, Launched, finished
+from tests.swaps import swap_to
 from tests.tasks.models.pretrained import save_model
 from tests.waiting import wait_until
 
@@ -157,7 +158,7 @@ def test_a_notice_of_thirty_seconds_is_enough_for_a_checkpoint_of_a_gigabyte(tmp
     The slow link makes ``auto`` take rounds, which store far more for each parameter than its gradients do.
     """
     folder, model = tmp_path / "run", f"model={{name: mlp, hidden: [{width}, {width}]}}"
-    command = [*TORCHRUN, ROOT / "configs/digits.yaml", model, f"strategy={{name: {strategy}}}", "optimizer={name: adamw}"]
+    command = [*TORCHRUN, ROOT / "configs/digits.yaml", model, f"strategy={{name: {strategy}}}", *swap_to("adamw")]
     command += [f"run.directory={folder}", "training.resume=auto", "recording={log_every: 1, report: false}"]
     machine = Launched(command)
     machine.wait_for_step(folder, 2)

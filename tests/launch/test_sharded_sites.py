@@ -9,10 +9,11 @@ import time
 import psutil
 import pytest
 
+from tests.swaps import swap_to
 from tests.training.small_run import CONFIG
 
 pytestmark = pytest.mark.slow
-SETTINGS = ["training.sharding=fsdp", "optimizer={name: cosmos, rank: 4}", "strategy.name=auto", "training.steps=48"]
+SETTINGS = ["training.sharding=fsdp", *swap_to("cosmos", rank=4), "strategy.name=auto", "training.steps=48"]
 SETTINGS += ["launch.emulated_sample_time=50ms", "checkpoint.every=0", "training.validate_every=0"]
 
 

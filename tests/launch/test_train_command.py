@@ -17,6 +17,7 @@ from disttrain.cli import main
 from tests.launch.launchers import ENVIRONMENT, alive, write_broken_config
 from tests.launch.programs import Program, train_by_forks
 from tests.sockets import assert_out_of_reach
+from tests.swaps import swap_to
 from tests.training.small_run import train, write_config
 
 LONG = ("training.steps=2000", "training.validate_every=0", "recording.log_every=1")
@@ -42,7 +43,7 @@ EVERY_KIND = [
 @pytest.mark.parametrize(("optimizer", "precision"), EVERY_KIND)
 def test_a_killed_worker_is_restarted_and_the_result_is_the_same(start, launched, config, tmp_path, optimizer, precision):
     options = (
-        "training.steps=60", "recording.log_every=1", "checkpoint.every=7", f"optimizer.name={optimizer}",
+        "training.steps=60", "recording.log_every=1", "checkpoint.every=7", *swap_to(optimizer),
         f"training.precision={precision}",
     )  # fmt: skip
     launched(2, train, config, tmp_path / "straight", *options)
@@ -227,7 +228,7 @@ def test_the_quickstart_learns_in_time(disttrain, tmp_path):
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system needs root")
 @pytest.mark.slow
 def test_a_full_disk_leaves_the_older_checkpoint_whole_and_says_so(start, launched, config, tmp_path):
-    options = ("model.width=96", "optimizer.name=adamw", "checkpoint.every=10", "run.name=full")
+    options = ("model.width=96", *swap_to("adamw"), "checkpoint.every=10", "run.name=full")
     launched(2, train, config, tmp_path / "measure", *options, "training.stop_after=10")
     one = sum(path.stat().st_size for path in (tmp_path / "measure" / "checkpoints").rglob("*") if path.is_file())
     disk = tmp_path / "disk"

@@ -13,6 +13,7 @@ from disttrain.driver.attachment import attach
 from disttrain.optim import COSMOS, SOAP, Muon, build_param_groups
 from disttrain.optim.precision import has_fast_bfloat16
 from disttrain.strategies import strategies
+from tests.swaps import swap_to
 from tests.training.small_run import train, write_config
 
 both = pytest.mark.parametrize("kind", [Muon, COSMOS])
@@ -107,7 +108,7 @@ def test_unlike_workers_take_float32_unless_they_resume_and_the_first_says_so(wo
 
 
 def resumed_on_another_machine(config, folder):
-    options = ["optimizer.name=muon", "training.steps=4", "training.validate_every=0"]
+    options = [*swap_to("muon"), "training.steps=4", "training.validate_every=0"]
     with machine(True):
         whole, _ = train(config, folder / "whole", *options)
         train(config, folder / "halves", *options, "training.stop_after=2")

@@ -55,6 +55,22 @@ def test_a_component_without_a_name_is_the_stored_one_and_keeps_what_is_set_in_i
     assert (config.optimizer.name, config.optimizer.lr) == ("sgd", 0.125)
 
 
+@pytest.mark.parametrize("replaced", ["adamw", "sgd"])
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        {"name": "cosmos"},
+        {"name": "import", "target": "torch.optim:RAdam"},
+        {"name": "import", "target": "torch.optim:RAdam", "arguments": {"eps": 1e-6}},
+    ],
+)
+def test_a_swapped_optimizer_goes_on_with_the_stored_rates_and_decays(resumed, replaced, optimizer):
+    began = {"optimizer": optimizer}
+    written = {"optimizer": {"name": replaced, "lr": 2e-5, "weight_decay": 0.5}}
+    loaded = resumed(began, written, f"optimizer={json.dumps(optimizer)}")
+    assert loaded.config.optimizer == RunConfig.model_validate(began).optimizer
+
+
 def test_a_component_of_another_name_takes_nothing(resumed):
     loaded = resumed({"optimizer": {"name": "sgd", "lr": 0.5}}, {"optimizer": {"name": "adamw"}})
     assert loaded.config.optimizer == RunConfig.model_validate({"optimizer": {"name": "adamw"}}).optimizer

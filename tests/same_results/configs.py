@@ -1,11 +1,14 @@
 """Trainings from a config: strategies, optimizers, compressors and federated algorithms, simulated and real."""
 
+from itertools import chain
+
 import pytest
 from safetensors.torch import load_file
 
 from disttrain.federated import rounds
 from tests.same_results.digests import digest, noting_payloads, saved_states
 from tests.simulation.commands import federate, simulate
+from tests.swaps import swap_to
 from tests.training.host_runs import SHARDED, in_turn, succeed
 from tests.training.small_run import write_config
 
@@ -91,7 +94,8 @@ federated: {clients: 20, cohort: 6, rounds: 12, local_steps: 3, batch_size: 4, b
 
 
 def settings_of(name, table):
-    return [f"strategy.name={name.partition('-')[0]}", *table[name].split()]
+    words = [swap_to(word.partition("=")[2]) if word.startswith("optimizer.name=") else [word] for word in table[name].split()]
+    return [f"strategy.name={name.partition('-')[0]}", *chain.from_iterable(words)]
 
 
 def results_in(run):

@@ -15,6 +15,7 @@ from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.tasks.data import make_order
 from tests.simulation.commands import simulate
+from tests.swaps import swap_to
 from tests.training.small_run import PREFERENCE, train, write_config
 
 DIGITS = """
@@ -41,9 +42,9 @@ SAME_WEIGHTS = {  # overrides, and the method of gradients that a process's equa
     "MLP": (digits_config, 2, "vmap", ()),
     "MLP, local, dirichlet": (digits_config, 4, "vmap",
                               ("strategy.name=local", "partition.name=dirichlet", "partition.on_small=repair")),
-    "MLP, AdamW, cosine": (digits_config, 2, "vmap", ("optimizer.name=adamw", "schedule.name=cosine")),
-    "MLP, Muon, 16 bits": (digits_config, 4, "vmap", ("optimizer.name=muon", "strategy.name=ddp_cast")),
-    "MLP, COSMOS": (digits_config, 2, "vmap", ("optimizer.name=cosmos", "optimizer.rank=4")),
+    "MLP, AdamW, cosine": (digits_config, 2, "vmap", (*swap_to("adamw"), "schedule.name=cosine")),
+    "MLP, Muon, 16 bits": (digits_config, 4, "vmap", (*swap_to("muon"), "strategy.name=ddp_cast")),
+    "MLP, COSMOS": (digits_config, 2, "vmap", swap_to("cosmos", rank=4)),
     "BatchNorm, accumulated": (digits_config, 2, "loop",
                                ("model.norm=batch", "training.gradient_accumulation=2", "strategy.buffers=average")),
     "dropout, local": (digits_config, 2, "loop", ("model.dropout=0.3", "strategy.name=local")),
@@ -166,7 +167,7 @@ MISTAKES = [
     (("--workers", "2", "model.name=plm"), "model.name=plm reads tokens"),
     (("--workers", "2", "objective.name=next_token"), "objective.name=classification"),
     (("--workers", "2", "model.dropout=0.1", "--gradients", "vmap"), "cannot be computed for several workers at once"),
-    (("--workers", "2", "optimizer={name: import, target: torch.optim:LBFGS}"), "LBFGS calls the model several times"),
+    (("--workers", "2", "optimizer={name: import, target: torch.optim:LBFGS, lr: 1}"), "LBFGS calls the model several times"),
     (("--workers", "2", "optimizer={name: import, target: torch.optim:SGD, arguments: {nesterov: true}}"), "Nesterov momentum"),
     (("--workers", "200000000", "training.batch_size=200000000", "training.validate_every=0"), "needs"),
     (

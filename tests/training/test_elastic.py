@@ -21,6 +21,7 @@ from disttrain.training.builtin_loop.validation import validate
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
+from tests.swaps import swap_to
 from tests.training.small_run import summary_of, train
 
 CONFIG = """
@@ -49,8 +50,8 @@ STRATEGIES = {
     "quasi_global_momentum": ["strategy.name=quasi_global_momentum", "optimizer.momentum=0"],
     "power_sgd": ["strategy.compressor={name: power_sgd, rank: 2}"],
     "thin_link": ["strategy.name=thin_link", "strategy.reducer=gather"],
-    "thin_link, muon": ["strategy.name=thin_link", "strategy.reducer=gather", "optimizer.name=muon"],
-    "thin_link, fragments": [*FRAGMENTS, "strategy.delay=3", "optimizer.name=muon"],
+    "thin_link, muon": ["strategy.name=thin_link", "strategy.reducer=gather", *swap_to("muon")],
+    "thin_link, fragments": [*FRAGMENTS, "strategy.delay=3", *swap_to("muon")],
     "thin_link, retimed": FRAGMENTS,
     "dpsgd": ["strategy.name=dpsgd"],
     "gossip": ["strategy={name: gossip}"],

@@ -29,6 +29,7 @@ from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.world import LaneThread
 from tests.fake_cuda import CudaTensor, FakeCuda
 from tests.parity import build_model
+from tests.swaps import swap_to
 from tests.training.small_run import write_config
 from tests.worlds.streams import GPU, simulate_streams
 
@@ -93,13 +94,7 @@ SMALL = ["model.layers=1", "training.steps=100", "training.validate_every=0", "c
 ROUNDS = "strategy.period=3"
 CASES = [
     ("strategy.name=ddp", "training.gradient_accumulation=2"),
-    (
-        "strategy.name=ddp_cast",
-        "optimizer.name=muon",
-        "optimizer.lr=0.01",
-        "optimizer.momentum=0.9",
-        "optimizer.sharding=float32",
-    ),
+    ("strategy.name=ddp_cast", *swap_to("muon", lr=0.01, momentum=0.9, sharding="float32")),
     ("strategy.name=diloco", ROUNDS, "strategy.group_size=2"),
     ("strategy.name=diloco", ROUNDS, "strategy.compressor.name=int8"),
     ("strategy.name=co2", ROUNDS),

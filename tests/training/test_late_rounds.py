@@ -24,8 +24,10 @@ from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.faults import cut_the_link
+from tests.swaps import swap_to
 from tests.training.small_run import summary_of
 
+OPTIMIZERS = {"adamw": (), "muon": swap_to("muon")}
 CONFIG = """
 model: {name: mlp, hidden: [64, 64]}
 data: {name: digits}
@@ -113,7 +115,7 @@ def test_the_simulator_repeats_the_means_of_a_coordinator_that_comes_in_mid_run(
 @slow
 @pytest.mark.parametrize(("function", "optimizer"), [(train, "muon"), (with_few_rounds_kept, "adamw")])
 def test_the_simulator_repeats_a_newcomer_and_a_worker_that_was_alone(elastic, launched, config, tmp_path, function, optimizer):
-    settings = [f"optimizer.name={optimizer}", "training.steps=500", "launch.timeout=4s"]
+    settings = [*OPTIMIZERS[optimizer], "training.steps=500", "launch.timeout=4s"]
     run = elastic(2, function, config, tmp_path / "run", {1: range(20, 130)}, (0.05, 0.05, 0.1), *settings)
     run.wait_until(lambda: run.run_state.newest.lost)
     run.wait_for(run.join())
@@ -124,7 +126,7 @@ def test_the_simulator_repeats_a_newcomer_and_a_worker_that_was_alone(elastic, l
 
 @pytest.mark.parametrize("optimizer", ["adamw", pytest.param("muon", marks=slow)])
 def test_if_nothing_is_late_the_weights_are_those_of_workers_that_wait_also_after_a_resume(elastic, config, tmp_path, optimizer):
-    settings = [f"optimizer.name={optimizer}", "training.steps=45", "strategy.link=1mbit", "strategy.step_time=30s"]
+    settings = [*OPTIMIZERS[optimizer], "training.steps=45", "strategy.link=1mbit", "strategy.step_time=30s"]
     settings += ["training.shares=equal"]
 
     def result(name, *more):

@@ -12,15 +12,16 @@ from disttrain.config import load_config
 from disttrain.core.errors import UserError
 from disttrain.recording.run_folder import read_metrics
 from disttrain.training.checkpoint.resume import refuse_other_run
+from tests.swaps import swap_to
 from tests.training.small_run import NORMED, PREFERENCE, interrupted, norm_statistics, train, write_config
 
 OPTIMIZERS = {
     "sgd": ("optimizer.name=sgd", "optimizer.lr=0.1", "optimizer.momentum=0.9"),
-    "adamw": ("optimizer.name=adamw", "optimizer.lr=3e-3"),
-    "muon": ("optimizer.name=muon", "optimizer.lr=8e-3"),
-    "soap": ("optimizer.name=soap",),
-    "cosmos": ("optimizer.name=cosmos", "optimizer.lr=2e-2", "optimizer.rank=8"),
-    "cosmos, dealt out": ("optimizer.name=cosmos", "optimizer.lr=2e-2", "optimizer.rank=8", "optimizer.sharding=bfloat16"),
+    "adamw": swap_to("adamw", lr=3e-3),
+    "muon": swap_to("muon", lr=8e-3),
+    "soap": swap_to("soap"),
+    "cosmos": swap_to("cosmos", lr=2e-2, rank=8),
+    "cosmos, dealt out": swap_to("cosmos", lr=2e-2, rank=8, sharding="bfloat16"),
     "torchs_muon": ("optimizer.name=import", "optimizer.target=torch.optim:Muon", "optimizer.lr=1e-2"),
     "adagrad": ("optimizer.name=import", "optimizer.target=torch.optim:Adagrad", "optimizer.lr=1e-2"),
 }
@@ -199,7 +200,7 @@ def changed(tmp_path, before, after):
     ("change", "words"),
     [
         ("model.width=64", "model.width: 32 there, 64 here"),
-        ("optimizer.name=adamw", "optimizer.name: sgd there, adamw here"),
+        ("optimizer={name: adamw, lr: 1e-3}", "optimizer.name: sgd there, adamw here"),
         ("strategy.name=local", "strategy.name: ddp there, local here"),
         ("training.seed=1", "training.seed: 0 there, 1 here"),
         ("training.batch_size=16", "training.batch_size: 8 there, 16 here"),

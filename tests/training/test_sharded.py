@@ -16,6 +16,7 @@ from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.training.checkpoint import store
 from disttrain.training.worker.session import Session
 from tests.sockets import bytes_sent
+from tests.swaps import swap_to
 from tests.training.host_runs import SHARDED, config as config, distance, in_turn, records, succeed
 from tests.training.small_run import PREFERENCE
 
@@ -48,11 +49,11 @@ slow = pytest.mark.slow
     ("processes", "settings"),
     [
         # A pass has fewer samples than there are processes.
-        (3, ("optimizer={name: cosmos, rank: 4, ns_dtype: float32}", "training.gradient_accumulation=4")),
-        pytest.param(2, ("optimizer={name: adamw, eps: 1.0e-4}", "checkpoint.best=validation_loss", *PLAIN_ROUNDS), marks=slow),
+        (3, (*swap_to("cosmos", rank=4, ns_dtype="float32"), "training.gradient_accumulation=4")),
+        pytest.param(2, (*swap_to("adamw", eps=1e-4), "checkpoint.best=validation_loss", *PLAIN_ROUNDS), marks=slow),
         pytest.param(2, ("strategy.name=auto", 'training.trainable=["*norm*"]'), marks=slow),
         pytest.param(2, PREFERENCE, marks=slow),
-        pytest.param(1, ("optimizer={name: muon, ns_dtype: float32}",), marks=slow),
+        pytest.param(1, swap_to("muon", ns_dtype="float32"), marks=slow),
     ],
 )
 def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, tmp_path, processes, settings):
@@ -70,10 +71,10 @@ def test_it_learns_what_one_process_does_and_resumes_bitwise(launched, config, t
 
 
 @slow
-@pytest.mark.parametrize("optimizer", ["{name: adamw}", "{name: cosmos, rank: 4}", "{name: soap}", "{name: muon}"])
+@pytest.mark.parametrize("optimizer", ["adamw", "cosmos", "soap", "muon"])
 def test_a_checkpoint_goes_through_another_number_of_processes_unchanged(launched, config, tmp_path, optimizer):
     """The second run loads step 5 and saves it again, with an exchange pending. So the third can be compared bitwise."""
-    settings = (SHARDED, f"optimizer={optimizer}", *ROUNDS)
+    settings = (SHARDED, *swap_to(optimizer, **{"rank": 4} if optimizer == "cosmos" else {}), *ROUNDS)
     succeed(launched(2, in_turn, config, tmp_path, [("straight", *settings), ("parts", *settings, "training.stop_after=5")]))
     for processes in (3, 1):
         succeed(launched(processes, saved_again, config, tmp_path, settings))
@@ -113,7 +114,7 @@ def as_in_long_runs(*arguments):
 @slow
 def test_a_checkpoint_of_version_10_goes_on_without_refined_steps_as_a_short_run_does(launched, config, tmp_path):
     auto = "strategy={name: auto, link: 1mbit, step_time: 1s}"
-    settings = (SHARDED, auto, "optimizer={name: adamw}", "training.steps=24", "training.shares=equal", "training.pace=equal")
+    settings = (SHARDED, auto, *swap_to("adamw"), "training.steps=24", "training.shares=equal", "training.pace=equal")
     old = [("old", *settings), ("halves", *settings, "training.stop_after=14")]
     new = [("new", *settings), ("halves", *settings, "training.resume=auto")]
     succeed(launched(3, as_under_version_10, config, tmp_path, old, (1, 2)))
@@ -155,7 +156,7 @@ def with_the_kernels_bytes(*arguments):
 
 @slow
 def test_plain_fsdp_over_two_hosts_counts_its_bytes(launched, config, tmp_path):
-    runs = [("run", SHARDED, "optimizer.name=muon", "model.width=256", "training.steps=30", "checkpoint.every=0")]
+    runs = [("run", SHARDED, *swap_to("muon"), "model.width=256", "training.steps=30", "checkpoint.every=0")]
     (outcomes, [(counted, sent)]), _ = launched(2, with_the_kernels_bytes, config, tmp_path, runs, (1, 1))
     succeed([outcomes])
     assert counted == pytest.approx(sent, rel=0.03)

@@ -11,6 +11,7 @@ from disttrain import Run
 from disttrain.tasks.models import four_bits
 from tests.fake_ddp import ddp_on_fake_gpus
 from tests.fake_nccl import gpus_with_nccl
+from tests.swaps import swap_to
 from tests.tasks.models import pretrained
 from tests.training.host_runs import SHARDED, in_turn, on_gpus, records, succeed
 from tests.training.script_models import Blocks
@@ -18,7 +19,7 @@ from tests.training.small_run import write_config
 
 pytestmark = pytest.mark.slow
 SHORT = ("training.steps=5", "training.validate_every=3", "training.validation_batches=1", "checkpoint.every=3")
-COSMOS = ("optimizer={name: cosmos, rank: 4, ns_dtype: float32}", "model.layers=1", "checkpoint.best=validation_loss")
+COSMOS = (*swap_to("cosmos", rank=4, ns_dtype="float32"), "model.layers=1", "checkpoint.best=validation_loss")
 ROUNDS = "strategy={name: thin_link, period: 2, fragments: 2, delay: 1}"
 AUTO = "strategy={name: auto, link: 10kbit, step_time: 1s}"
 GPU = "launch.device=cuda"
@@ -94,7 +95,7 @@ def script_with_only_nccl(config, settings):
 def test_a_scripts_group_with_only_nccl_gets_no_tensor_from_a_cpu(launched, tmp_path):
     config = tmp_path / "script.yaml"
     config.write_text("{training: {steps: 5}, checkpoint: {every: 3}, recording: {report: false}}")
-    settings = (SHARDED, GPU, "optimizer={name: cosmos, rank: 2}", ROUNDS)
+    settings = (SHARDED, GPU, *swap_to("cosmos", rank=2), ROUNDS)
     assert_one_order(launched(2, script_with_only_nccl, config, settings), [(0, 1)])
 
 

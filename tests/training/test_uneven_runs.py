@@ -18,6 +18,7 @@ from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.simulation.run import Simulation
 from disttrain.training.builtin_loop.reading import BatchReader
 from disttrain.worlds.process.shutdown import StopRequest
+from tests.swaps import swap_to
 from tests.training.small_run import interrupted, train
 from tests.training.uneven_runs import DIGITS, assert_same_run
 
@@ -61,8 +62,8 @@ def test_answers_of_different_lengths_count_by_their_tokens(launched, config, tm
     [
         (CHANGING,),
         (CHANGING, "strategy.name=compressed"),
-        (CHANGING, "strategy.name=thin_link", "strategy.period=4", "optimizer.name=adamw"),
-        ("training.shares=[11, 1]", "training.pace=[[1, [2, 1]], [9, [4, 1]]]", *ROUNDS, "optimizer.name=adamw"),
+        (CHANGING, "strategy.name=thin_link", "strategy.period=4", *swap_to("adamw")),
+        ("training.shares=[11, 1]", "training.pace=[[1, [2, 1]], [9, [4, 1]]]", *ROUNDS, *swap_to("adamw")),
         ("training.pace=[1, 2]", *ROUNDS),
         (CHANGING, "strategy.name=one_byte", "optimizer.momentum=0", "optimizer.lr=0.01", "training.clip_norm=null"),
     ],

@@ -17,6 +17,7 @@ from disttrain.worlds.process.key_value_stores import serve_store
 from disttrain.worlds.process.rank_info import RankInfo
 from tests.driver.loops import logged
 from tests.launch.launchers import Launched, write_config
+from tests.swaps import swap_to
 
 
 def small_model():
@@ -179,7 +180,7 @@ def test_soap_on_unlike_processors_ends_as_one_model(tmp_path):
     if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
         pytest.skip("this processor has no older instruction set to fall back to")
     store = serve_store(one_host=True)
-    settings = ["optimizer={name: soap}", "training.steps=100", "training.validate_every=0", "checkpoint.every=0"]
+    settings = [*swap_to("soap"), "training.steps=100", "training.validate_every=0", "checkpoint.every=0"]
     command = [sys.executable, "-m", "disttrain.launch.worker", write_config(tmp_path), *settings]
     older = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"}
     places = [RankInfo(rank, 2, rank, 2).variables("127.0.0.1", store.port) | (older if rank else {}) for rank in range(2)]

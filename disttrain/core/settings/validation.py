@@ -19,6 +19,7 @@ M = TypeVar("M", bound=Config)
 COMMAND_LINE = Origin("command line")
 DEFAULT = Origin("default")
 STORED = Origin("the run's stored config")
+KEPT = Origin("the replaced optimizer")
 BARE_NAME = re.compile(r"(?!(?:null|None)$)[A-Za-z][\w-]*")
 """Matches a name that stands for a whole section, as in ``optimizer: adamw``."""
 

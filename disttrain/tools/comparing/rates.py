@@ -56,9 +56,13 @@ def _scaled(optimizer: OptimizerConfig, factor: float) -> OptimizerConfig:
 
 
 def in_place_of(own: OptimizerConfig, name: str) -> dict[str, Any]:
-    """Returns the settings of the optimizer ``name``, whose rates are as far from its defaults as those of ``own`` are."""
+    """Returns the settings of the optimizer ``name``, whose rates are as far from its defaults as those of ``own`` are.
+
+    Its decays are its defaults, which go with those rates.
+    """
     usual = type(own).model_fields["lr"].default
     factor = own.lr / usual if isinstance(usual, float) else 1.0
     defaults = {key: info.default for key, info in optimizers[name].model_fields.items() if key.split("_")[-1] == "lr"}
     rates = {key: float(f"{rate * factor:.3g}") for key, rate in defaults.items() if isinstance(rate, float)}
-    return {"name": name, "roles": own.roles} | rates
+    decays = {key: info.default for key, info in optimizers[name].model_fields.items() if key.endswith("weight_decay")}
+    return {"name": name, "roles": own.roles} | rates | {key: decay for key, decay in decays.items() if isinstance(decay, float)}

@@ -13,6 +13,7 @@ from disttrain.config import load_config
 from disttrain.core.hashes import sha256_of
 from disttrain.strategies import AutoConfig
 from disttrain.strategies.auto.strategy import FIRST_STEPS
+from tests.swaps import swap_to
 from tests.training.own_script import run_script
 from tests.training.small_run import interrupted, train, write_config
 
@@ -35,7 +36,7 @@ def test_simulated_equals_real(parity):
 
 @pytest.mark.parametrize("given", [THIN, FAST], ids=["rounds", "gradients"])
 def test_resumed_equals_uninterrupted(launched, tmp_path, given):
-    options = (*AUTO, *given, "optimizer.name=adamw", "training.steps=40")
+    options = (*AUTO, *given, *swap_to("adamw"), "training.steps=40")
     straight, resumed = interrupted(launched, 2, write_config(tmp_path), tmp_path, *options, stop=13)
     assert len({own for own, _ in (*straight, *resumed)}) == 1
     assert (periods(tmp_path / "halves")[-1] > 8) == (given == THIN)
@@ -46,7 +47,7 @@ def test_resumed_equals_uninterrupted(launched, tmp_path, given):
 
 
 def test_a_long_run_goes_on_refining_its_steps_after_a_resume(launched, tmp_path):
-    options = (*AUTO, *THIN, "optimizer.name=adamw", "training.steps=256")
+    options = (*AUTO, *THIN, *swap_to("adamw"), "training.steps=256")
     straight, resumed = interrupted(launched, 2, write_config(tmp_path), tmp_path, *options, stop=13)
     assert len({own for own, _ in (*straight, *resumed)}) == 1
     assert (tmp_path / "halves" / "logs" / "console.log").read_text().count("refines_steps=true") == 2

@@ -16,6 +16,7 @@ from disttrain.strategies.auto.strategy import FIRST_STEPS
 from tests.integrations.fixed_sites import sharded, weights_of
 from tests.optim.sharded_modules import mesh_of
 from tests.simulation.commands import simulate
+from tests.swaps import swap_to
 from tests.training.host_runs import EQUAL, RESUME, SHARDED, config as config, console, distance, in_turn, records, succeed
 
 slow = pytest.mark.slow
@@ -191,7 +192,7 @@ def test_all_processes_probe_the_link_together_and_agree(workers):
 
 @slow
 def test_a_config_learns_as_whole_hosts_do_and_resumes_on_equal_hosts_only(launched, config, tmp_path):
-    whole = ("strategy={name: auto, link: 3mbit, step_time: 1s}", "optimizer={name: adamw}", *EQUAL)
+    whole = ("strategy={name: auto, link: 3mbit, step_time: 1s}", *swap_to("adamw"), *EQUAL)
     stopped = [(name, SHARDED, *whole, "training.stop_after=8") for name in ("halves", "fewer")]
     runs = [("straight", SHARDED, *whole), *stopped, ("halves", SHARDED, *whole, RESUME)]
     succeed(launched(4, in_turn, config, tmp_path, runs, (2, 2)))

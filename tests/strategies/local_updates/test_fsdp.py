@@ -25,6 +25,7 @@ from disttrain.training.checkpoint.state import TrainingState
 from disttrain.training.worker.assembly import assemble
 from tests.parity import loss
 from tests.sockets import bytes_sent
+from tests.swaps import swap_to
 from tests.training.small_run import train, write_config
 
 STEPS, STOP = 11, 6  # in mid-round, with an exchange under way
@@ -242,7 +243,7 @@ def test_a_whole_run(launched, tmp_path):
 @pytest.mark.slow
 def test_a_run_that_is_stopped_and_goes_on(launched, tmp_path):
     config = write_config(tmp_path)
-    options = ("strategy.name=co2", "strategy.period=6", "strategy.group_size=2", "strategy.inner=fsdp", "optimizer.name=adamw")
+    options = ("strategy.name=co2", "strategy.period=6", "strategy.group_size=2", "strategy.inner=fsdp", *swap_to("adamw"))
     straight = launched(4, train, config, tmp_path / "straight", *options)
     launched(4, train, config, tmp_path / "halves", *options, "training.stop_after=10")
     halves = launched(4, train, config, tmp_path / "halves", *options, "training.resume=auto")

@@ -13,6 +13,7 @@ from disttrain.strategies import CO2Config, LocalSGDConfig
 from disttrain.training.checkpoint.state import TrainingState
 from disttrain.training.worker.assembly import assemble
 from tests.parity import build_model, loss
+from tests.swaps import swap_to
 from tests.training.small_run import train, write_config
 
 STEPS, STOP = 11, 6  # in mid-round, with an exchange under way
@@ -108,8 +109,7 @@ def test_a_run_that_is_stopped_and_goes_on(launched, tmp_path):
         "strategy.name=local_sgd",
         "strategy.period=5",
         "strategy.group_size=2",
-        "optimizer.name=adamw",
-        "optimizer.lr=3e-3",
+        *swap_to("adamw", lr=3e-3),
     )
     ddp = launched(4, train, config, tmp_path / "ddp", *options)
     zero1 = launched(4, train, config, tmp_path / "zero1", *options, "strategy.inner=zero1", "training.stop_after=10")

@@ -14,6 +14,7 @@ from disttrain.strategies import LocalSGDConfig, ThinLinkConfig
 from disttrain.worlds import StackedWorld
 from tests import parity
 from tests.compression.vectors import SEEDS, gaussian
+from tests.swaps import swap_to
 from tests.training.small_run import interrupted, write_config
 
 MUON = MuonConfig(ns_dtype="float32")
@@ -143,7 +144,7 @@ def test_rows_and_processes_are_bitwise_the_same(workers, size):
 
 
 def test_a_run_resumes_bitwise_with_an_exchange_in_flight(launched, tmp_path):
-    settings = "strategy.name=thin_link", "strategy.period=3", "optimizer.name=muon"
+    settings = "strategy.name=thin_link", "strategy.period=3", *swap_to("muon")
     straight, resumed = interrupted(launched, 2, write_config(tmp_path), tmp_path, *settings, stop=10)
     assert [digest for digest, _ in straight] == [digest for digest, _ in resumed]
 

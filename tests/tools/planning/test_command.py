@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.cli import main
+from tests.swaps import swap_to
 from tests.tools.planning.plans import planned
 from tests.training.small_run import write_config
 
@@ -151,7 +152,7 @@ def test_a_model_of_transformers_needs_only_its_description(capsys, tmp_path):
 def test_a_plan_warns_if_its_threads_share_a_core_and_needs_no_compiler(tmp_path):
     """The threads get a whole core's time, so the processor time shows nothing. A narrow model would hardly use the second."""
     command = ["taskset", "-c", str(min(os.sched_getaffinity(0))), sys.executable, "-X", "importtime", "-m", "disttrain.cli"]
-    arguments = ["plan", write_config(tmp_path), "launch.threads=2", "optimizer.name=muon", "model.width=256"]
+    arguments = ["plan", write_config(tmp_path), "launch.threads=2", *swap_to("muon"), "model.width=256"]
     done = subprocess.run([*command, *arguments], capture_output=True, text=True, check=True)
     assert "had to wait for a core" in done.stderr
     assert "torch.optim" in done.stderr

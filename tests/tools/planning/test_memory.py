@@ -15,6 +15,7 @@ from disttrain.tools.planning.memory import MemoryEstimate, MemoryItem, estimate
 from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.world import CPU
 from tests.launch.launchers import ROOT
+from tests.swaps import swap_to
 from tests.tools.planning.plans import planned
 from tests.training.small_run import PREFERENCE, write_config
 
@@ -28,10 +29,10 @@ def sizes_of(memory):
 @pytest.mark.parametrize(
     "settings",
     [
-        ["optimizer={name: adamw}", *PREFERENCE],
-        ["optimizer={name: muon}", "model={name: gpt, width: 32, layers: 2, heads: 2}"],
-        ["optimizer={name: cosmos}", "training.gradient_accumulation=2"],
-        ["optimizer={name: soap}", 'training.trainable=["blocks.*"]'],
+        [*swap_to("adamw"), *PREFERENCE],
+        [*swap_to("muon"), "model={name: gpt, width: 32, layers: 2, heads: 2}"],
+        [*swap_to("cosmos"), "training.gradient_accumulation=2"],
+        [*swap_to("soap"), 'training.trainable=["blocks.*"]'],
     ],
     ids=lambda settings: settings[0],
 )
@@ -49,12 +50,12 @@ def test_a_plan_without_weights_tells_what_real_steps_hold(tmp_path, settings):
 
 def test_a_plan_for_a_gpu_counts_the_stack_of_cosmos(tmp_path):
     gpu = torch.device("cuda")
-    small = load_config(write_config(tmp_path), ["optimizer={name: cosmos}"]).config
+    small = load_config(write_config(tmp_path), swap_to("cosmos")).config
     trial = Trial(small, 2, CPU)
     trial.step()
 
-    def estimate(*settings, device=gpu, optimizer="{name: cosmos}"):
-        config = load_config(write_config(tmp_path), [f"optimizer={optimizer}", *settings]).config
+    def estimate(*settings, device=gpu):
+        config = load_config(write_config(tmp_path), [*swap_to("cosmos"), *settings]).config
         return estimate_from_outline(config, outline_of(config, lambda: trial.task, device), None, 2, device)
 
     assert estimate().parts["stack"] == estimate_from_trial(trial, gpu).parts["stack"]
@@ -63,7 +64,7 @@ def test_a_plan_for_a_gpu_counts_the_stack_of_cosmos(tmp_path):
     one_matrix = STACK_BYTES_PER_ENTRY * 2048 * 8192
     assert sizes_of(estimate(large))["stack"] == 4 * one_matrix
     assert sizes_of(estimate(large).sharded(8))["stack"] == one_matrix
-    assert sizes_of(estimate(large, optimizer="{name: cosmos, sharding: bfloat16}"))["stack"] == one_matrix
+    assert sizes_of(estimate(large, "optimizer.sharding=bfloat16"))["stack"] == one_matrix
 
 
 def test_the_activations_of_a_classifier_are_measured_or_not_known(capsys, tmp_path):
