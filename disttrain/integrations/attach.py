@@ -86,7 +86,8 @@ def attach(
             a sharded Trainer takes a strategy that averages gradients. With ``delay=1``, it shards inside each host. A
             DeepSpeed engine, or a Trainer that builds one, takes such a strategy too, and needs no ``optimizer``.
         optimizer: the optimizer that the loop steps, or a list of several that it steps once each in every step. For a Trainer of
-            transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own.
+            transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own. The learning
+            rates and weight decays that the config does not set stay the Trainer's.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
         steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
         seed: the seed of the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
@@ -95,9 +96,9 @@ def attach(
             run if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is advanced over the
             steps that the run makes without this site.
-        pace: ``"auto"`` lets workers that are persistently slower make fewer steps, and ``"equal"`` never does. To set it by
-            hand, give the workers' counts, such as ``[3, 1]``, or an earlier run's ``summary()["pace"]``. Under torchrun, a loop
-            of your own must ask ``exchange.trains()``.
+        pace: ``"skip"`` lets workers that are persistently slower skip steps, whose batches are then not trained on. ``"auto"``
+            does so only with ``join``, and ``"equal"`` never. To set it by hand, give the workers' counts, such as ``[3, 1]``, or
+            an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own must ask ``exchange.trains()``.
         batch_size: this worker's samples in a step, by which its update is weighted in a round. A Trainer knows it.
         samples: the size of this worker's training data, if each worker has its own. Its update is then weighted by that size.
             With ``join``, a Trainer knows it.
@@ -139,20 +140,23 @@ def attach(
         joining.check_for_sites(request.strategy, site_name)
     elif scheduler is not None:
         raise UserError("attach(scheduler=...) is for runs that sites join: remove it, or add join=LINE")
-    hooks_module = _trainer_hooks_for(model)
-    if hooks_module is not None:
+    if _trainer_hooks_for(model):
         if steps is not None:
             logger.warning("attach(steps=%s) has no effect, because a Trainer knows its steps: set its max_steps", steps)
         if scaler is not None:
             logger.warning("attach(scaler=...) has no effect, because a Trainer makes its own: set its precision")
-        handle: Handle = import_module(hooks_module).attach(model, optimizer, request)
-        return handle
+        return attach_to_trainer(model, optimizer, request)
     if join is not None:
         return joining.attach_as_site(model, optimizer, request, scheduler, privacy)
     inner = innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         warn_of_broadcast(model, inner)
     return Handle(Training(begin(model, optimizer, request)))
+
+
+def attach_to_trainer(trainer: Any, optimizer: Any, request: Request) -> Handle:
+    handle: Handle = import_module(_trainer_hooks_for(trainer)).attach(trainer, optimizer, request)
+    return handle
 
 
 def begin(model: nn.Module, optimizer: Any, request: Request, world: TorchWorld | StackedWorld | None = None) -> Account:
@@ -213,12 +217,12 @@ def _warn_without_finish(attached: ref[Attachment]) -> None:
         logger.warning("the script ended without finish(), so every worker has a model of its own")
 
 
-def _trainer_hooks_for(model: Any) -> str | None:
-    """Returns the name of disttrain's module for a Trainer; None if ``model`` is no Trainer. It imports no Trainer's library."""
+def _trainer_hooks_for(model: Any) -> str:
+    """Returns the name of disttrain's module for a Trainer; empty if ``model`` is no Trainer. It imports no Trainer's library."""
     for base in type(model).__mro__:
         name = base.__module__
         if name.startswith(("lightning.pytorch.trainer", "pytorch_lightning.trainer")):
             name = "lightning"
         if name in TRAINERS:
             return TRAINERS[name]
-    return None
+    return ""

@@ -34,6 +34,8 @@ class Request:
     samples: int | None = None
     tokenizer: Mapping[str, str] = field(default_factory=dict)
     """Hashes of the tokenizer's vocabulary and chat template, which the workers compare."""
+    to_resume_auto: StrategyConfig | None = None
+    """Replaces a ``strategy`` that the user has not named, if a Trainer resumes from a checkpoint of ``auto``."""
 
     def __post_init__(self) -> None:
         with users_mistakes("attach(): "):

@@ -7,6 +7,7 @@ which all workers share. Metrics are written as ``disttrain train`` writes its o
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from math import gcd
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -35,6 +36,7 @@ from disttrain.trainers.sharded_trainers import without_steps
 from disttrain.trainers.skipping import Skipping
 from disttrain.trainers.worker_files import Saved
 from disttrain.worlds.same_start import logs_for_host, make_equal
+from disttrain.worlds.world import World
 
 if TYPE_CHECKING:
     from disttrain.elastic_runs.sites.site import AttachedSite
@@ -83,6 +85,19 @@ def membership_of(site: "AttachedSite | None") -> Membership | None:
     from disttrain.elastic_runs.sites.joining import SiteMembership
 
     return SiteMembership(site)
+
+
+def as_begun(request: Request, saved: Saved, world: World) -> Request:
+    """Returns the request under which a Trainer resumes. All workers must call it, each with its file of the checkpoint."""
+    if request.to_resume_auto is None:
+        return request
+    everybody = world.exchange_metadata({"of_auto": "choice" in saved.state.get("strategy", {})})
+    if not any(each["of_auto"] for each in everybody):
+        return request
+    if logs_for_host(world):
+        logger.info(f"the strategy stays auto, as in the checkpoint. To go on under {request.strategy.name}, delete the "
+                    "checkpoint's files exchange_*.pt")  # fmt: skip
+    return replace(request, strategy=request.to_resume_auto, to_resume_auto=None)
 
 
 class HostedTraining(Training):

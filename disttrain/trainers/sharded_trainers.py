@@ -8,6 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim import Optimizer
 
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.log import logger
@@ -15,7 +16,6 @@ from disttrain.core.wrapping import wrapped
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded.unattached_bytes import replacing_meshes
 from disttrain.integrations.meshes import TRAINERS_JOIN, refuse_one_mesh
-from disttrain.optim import OptimizerConfig
 from disttrain.optim.several import members_of
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.every_step import keeps_a_full_shard
@@ -26,14 +26,6 @@ from disttrain.worlds.process.sharding import hybrid_mesh
 from disttrain.worlds.same_start import logs_for_host
 
 
-def shards_its_model(trainer: Any) -> bool:
-    """Returns whether a Trainer of transformers or Lightning is going to train a model that FSDP2 shards."""
-    if type(getattr(trainer, "strategy", None)).__name__ == "ModelParallelStrategy":
-        return True
-    model = getattr(trainer, "model", None)
-    return bool(getattr(trainer, "is_fsdp_enabled", False) or (isinstance(model, nn.Module) and fsdp_modules_of(model)))
-
-
 def has_tensor_parallelism(trainer: Any) -> bool:
     """Returns whether a Trainer of transformers or Lightning is going to divide its model's layers among processes."""
     if type(getattr(trainer, "strategy", None)).__name__ == "ModelParallelStrategy":
@@ -42,13 +34,13 @@ def has_tensor_parallelism(trainer: Any) -> bool:
     return bool(hasattr(trainer, "get_tp_size") and trainer.get_tp_size() > 1)
 
 
-def built_on_shards(accelerator: Any, config: OptimizerConfig) -> AbstractContextManager[None]:
-    """Returns a context in which Accelerate's ``prepare`` replaces the optimizer by one that ``config`` builds on the shards."""
+def built_on_shards(accelerator: Any, build: Callable[[Optimizer, nn.Module], Optimizer]) -> AbstractContextManager[None]:
+    """Returns a context in which Accelerate's ``prepare`` replaces its optimizer by ``build(optimizer, sharded model)``."""
 
     def prepare_and_build(prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         prepared = prepare(*args, **kwargs)
-        if len(args) == 2 and isinstance(args[1], torch.optim.Optimizer):
-            prepared[1].optimizer = config.build(prepared[0])
+        if len(args) == 2 and isinstance(args[1], Optimizer):
+            prepared[1].optimizer = build(prepared[1].optimizer, prepared[0])
         return prepared
 
     return wrapped(accelerator, "prepare", prepare_and_build)

@@ -46,6 +46,10 @@ class Skipping:
         """Returns a context that marks the code which a slower worker would skip: the Trainer's ``training_step``."""
         return replaced(self, "_is_inside", True)
 
+    def without_obstacles(self) -> AbstractContextManager[None]:
+        """Returns a context for a collective that is not called while workers skip steps, and so does not rule that out."""
+        return replaced(self, "_is_inside", False)
+
     def note_collective(self) -> None:
         """Runs before each of the trainer's own collectives. A collective inside ``training_step`` rules out skipping.
 

@@ -52,8 +52,11 @@ def remove(path: str) -> None:
         files.rm_file(place)
 
 
-def read(path: str, step: int) -> Saved:
-    """Returns the content of a worker's file. It raises nothing, because the other workers must learn of a failure too."""
+def read(path: str, step: int | None) -> Saved:
+    """Returns the content of a worker's file, if it is of ``step`` or that is None.
+
+    It raises nothing, because the other workers must learn of a failure too.
+    """
     saved = _read(path, step)
     if EQUAL_TO not in saved.state:
         return saved

@@ -12,7 +12,8 @@ from safetensors.torch import load_file
 
 from disttrain.cli import main
 from disttrain.hub.store.joining import OwnHub
-from disttrain.tools.attaching.layers import layers_of
+from disttrain.strategies import AutoConfig
+from disttrain.tools.attaching.layers import as_settings_of_auto, layers_of
 from disttrain.tools.attaching.users_command import with_end_of_options
 from tests.integrations.hosts import TEXT, llama, tokenizer
 from tests.launch.launchers import Launched, finished
@@ -89,9 +90,16 @@ def test_settings_are_read_as_a_configs_are():
     def layers(*overrides):
         return layers_of(overrides)
 
-    assert (layers().strategy.name, layers().optimizer) == ("auto", None)
+    assert (layers().strategy.name, layers().optimizer) == ("quantized", None)
+    assert layers_of([], joins=True).strategy.name == "auto"
+    assert layers("strategy.bits=2").strategy.bits == 2, "settings without a name are the default's"
     chosen = layers("strategy.name=econtrol", "strategy.compressor.bits=3", "optimizer={name: cosmos, lr: 3e-4}")
     assert (chosen.strategy.compressor.name, chosen.strategy.compressor.bits, chosen.optimizer.lr) == ("row_column", 3, 3e-4)
+
+
+def test_a_run_of_auto_goes_on_with_the_settings_unless_they_are_of_another_strategy():
+    assert as_settings_of_auto(["strategy.find_unused_parameters=true"]) == AutoConfig(find_unused_parameters=True)
+    assert as_settings_of_auto(["strategy.bits=2"]) is as_settings_of_auto(["strategy.name=quantized"]) is None
 
 
 @pytest.mark.parametrize(

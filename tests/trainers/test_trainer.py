@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import disttrain
-from disttrain.optim import ImportedOptimizerConfig, MuonConfig, table
+from disttrain.optim import MuonConfig
 from tests.integrations.hosts import STRATEGIES, digest, quiet
 from tests.integrations.trainers import CO2_ALONE, aligned, saved_and_resumed, trainer, trl
 
@@ -157,28 +157,6 @@ def test_one_process_simply_trains(tmp_path):
     assert exchange.attached.counts.steps == 1
     assert not list(Path(tmp_path).rglob("exchange_*.pt"))
     assert os.environ.get("RANK") is None
-
-
-@pytest.mark.parametrize(
-    ("trainers", "configs", "expected"), [(2e-5, {}, 2e-5), (2e-5, {"adamw_lr": 2e-3}, 2e-3), (5e-5, {}, 2e-3)]
-)
-def test_the_trainers_rate_is_the_default_for_adamws_part_if_the_user_has_set_it(tmp_path, capsys, trainers, configs, expected):
-    quiet()
-    each = trainer(tmp_path, learning_rate=trainers)
-    disttrain.attach(each, MuonConfig(lr=1e-4, **configs), "thin_link")
-    assert {group["lr"] for group in each.optimizer.param_groups} == {1e-4, expected}
-    assert f"optimizer muon, lr=0.0001, adamw_lr={expected};" in capsys.readouterr().err
-
-
-def test_a_trainer_steps_torchs_muon_and_an_adamw_at_its_own_rate(tmp_path):
-    quiet()
-    each = trainer(tmp_path, steps=2, learning_rate=3e-4, save_strategy="no")
-    exchange = disttrain.attach(each, ImportedOptimizerConfig(target="torch.optim:Muon", lr=0.01), "thin_link")
-    assert {(row.optimizer, row.lr) for row in table(each.optimizer)} == {("Muon", 0.01), ("AdamW", 3e-4)}
-    before = [parameter.clone() for parameter in each.model.parameters()]
-    each.train()
-    assert exchange.attached.counts.steps == 2
-    assert not any(map(torch.equal, before, each.model.parameters()))
 
 
 def test_what_attach_returns_can_be_removed_like_a_callback(tmp_path):

@@ -90,9 +90,9 @@ def attach(
     """Run a command as it is, and give a strategy to its Trainer, or to its models in DDP, FSDP2 or DeepSpeed.
 
     The command is a launcher such as torchrun, a program such as trl or llamafactory-cli, a .py file, or -m MODULE. Before it
-    come settings of the sections strategy and optimizer, and variables such as NNODES=2. A Trainer of transformers, TRL or
-    Lightning takes any strategy, by default auto. Any other loop takes those that average gradients in every step, by default
-    quantized, and keeps its optimizer. So does a Trainer with DeepSpeed.
+    come settings of the sections strategy and optimizer, and variables such as NNODES=2. The default strategy is quantized, or
+    auto with --join. A Trainer of transformers, TRL or Lightning takes any strategy. Any other loop takes those that average
+    gradients in every step, and keeps its optimizer. So does a Trainer with DeepSpeed.
 
     The run ends with its bytes beside those of the program's own exchange. The exit code is the command's.
 

@@ -14,16 +14,12 @@ from disttrain.core.user_cache import CacheEntry
 from disttrain.tools.attaching.setting_names import refuse_misspellings
 
 
-def names_a_strategy(overrides: Sequence[str]) -> bool:
-    return any(each.startswith(("strategy.", "strategy=")) for each in overrides)
-
-
 def checked_strategy(overrides: Sequence[str], joins: bool) -> str:
     """Returns the name of the strategy. Raises a UserError for a mistake in the settings."""
     refuse_misspellings(overrides)
     if any(each.startswith("imports=") for each in overrides):  # the user's modules may have changed
         return _check(overrides, joins)
-    entry = CacheEntry("settings", json.dumps([disttrain.__version__, disttrain.__file__, overrides, joins]).encode())
+    entry = CacheEntry("settings", json.dumps([disttrain.__version__, disttrain.__file__, joins, overrides]).encode())
     remembered = entry.read()
     if remembered is not None:
         return remembered.decode()
@@ -37,7 +33,7 @@ def _check(overrides: Sequence[str], joins: bool) -> str:
     preload("disttrain.tools.attaching.layers")
     from disttrain.tools.attaching.layers import layers_of
 
-    strategy = layers_of(overrides).strategy
+    strategy = layers_of(overrides, joins).strategy
     if joins:
         from disttrain.elastic_runs.sites.joining import check_for_sites
 

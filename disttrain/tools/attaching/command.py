@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.tools.attaching.arguments import Arguments
-from disttrain.tools.attaching.checking import checked_strategy, names_a_strategy
+from disttrain.tools.attaching.checking import checked_strategy
 from disttrain.tools.attaching.instructions import JOIN_VARIABLE, Instructions
 from disttrain.tools.attaching.lookout import Lookout
 from disttrain.tools.attaching.users_command import resolved, run_to_its_end
@@ -32,8 +32,7 @@ def _run(command: Sequence[str], overrides: tuple[str, ...], join: str | None, n
     secrets = _secrets_of(join, name)
     strategy = checked_strategy(overrides, joins=join is not None)
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        chosen = strategy if names_a_strategy(overrides) or join else "quantized, or auto for a Trainer with a whole model"
-        logger.info(f"the command will get the strategy {chosen}")
+        logger.info(f"the command will get the strategy {strategy}")
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
         instructions = Instructions("attach", folder, overrides, joins=join is not None, site_name=name)
         lookout = Lookout(instructions.receipt)

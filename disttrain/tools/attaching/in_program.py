@@ -8,10 +8,8 @@ from weakref import WeakSet
 
 from disttrain.core.errors import UserError
 from disttrain.integrations.unwrapping import SHARDED, trains_with_deepspeed
-from disttrain.strategies import QuantizedConfig, StrategyConfig
-from disttrain.tools.attaching.checking import names_a_strategy
 from disttrain.tools.attaching.instructions import Instructions
-from disttrain.tools.attaching.layers import layers_of
+from disttrain.tools.attaching.layers import as_settings_of_auto, layers_of
 from disttrain.tools.programs.averaging import Averaging
 from disttrain.tools.programs.presence import (
     announce_presence,
@@ -68,9 +66,9 @@ class InProgram:
 class InAttachedProgram(InProgram):
     def __init__(self, instructions: Instructions) -> None:
         self._instructions = instructions
-        self._layers = layers_of(instructions.overrides)
+        self._layers = layers_of(instructions.overrides, instructions.joins)
         self._trainers = WeakSet[Any]()
-        config = self._layers.strategy if names_a_strategy(instructions.overrides) else None
+        config = self._layers.strategy if "strategy" in self._layers.model_fields_set else None
         self._averaging = Averaging(config, self._refusal_of_loops(), self._leave_a_receipt)
         super().__init__(self._averaging)
 
@@ -83,8 +81,7 @@ class InAttachedProgram(InProgram):
 
         A driver knows no tensor parallelism. So such a Trainer is treated like a plain loop, which needs no driver.
         """
-        from disttrain.integrations.attach import attach  # a loop does not pay for these imports
-        from disttrain.trainers.sharded_trainers import has_tensor_parallelism
+        from disttrain.trainers.sharded_trainers import has_tensor_parallelism  # a loop does not pay for this import
 
         if trains_with_deepspeed(trainer):  # its engines are treated as a loop's are
             with self._averaging.route_for_engines().settling_for(trainer):
@@ -97,18 +94,24 @@ class InAttachedProgram(InProgram):
         with self.watch.in_a_trainer():
             if trainer not in self._trainers:
                 refuse_absent_processes(self._task)
-                line, name = self._instructions.join_line(), self._instructions.site_name
-                attach(trainer, self._layers.optimizer, self._strategy_for(trainer), join=line, site_name=name)
+                self._attach_to(trainer)
                 self._trainers.add(trainer)
                 self._leave_a_receipt()
             return original(trainer, *args, **kwargs)
 
-    def _strategy_for(self, trainer: Any) -> StrategyConfig:
-        """Returns the user's strategy, or the default. ``auto`` needs a model on each host, which a sharded Trainer lacks."""
-        from disttrain.trainers.sharded_trainers import shards_its_model
+    def _attach_to(self, trainer: Any) -> None:
+        from disttrain.integrations.attach import attach_to_trainer
+        from disttrain.integrations.choice import chosen
+        from disttrain.integrations.request import Request
 
-        is_given = names_a_strategy(self._instructions.overrides) or self._instructions.joins
-        return self._layers.strategy if is_given or not shards_its_model(trainer) else QuantizedConfig()
+        instructions = self._instructions
+        request = Request(
+            strategy=chosen(self._layers.strategy, {}),
+            line=instructions.join_line(),
+            site_name=instructions.site_name,
+            to_resume_auto=None if instructions.joins else as_settings_of_auto(instructions.overrides),
+        )
+        attach_to_trainer(trainer, self._layers.optimizer, request)
 
     def _refusal_of_loops(self) -> str:
         if self._instructions.joins:

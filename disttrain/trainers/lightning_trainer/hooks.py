@@ -26,7 +26,7 @@ from disttrain.integrations.beginning import connect
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.request import Request
 from disttrain.trainers import worker_files
-from disttrain.trainers.hosted import HostedTraining, enter_as_site, membership_of
+from disttrain.trainers.hosted import HostedTraining, as_begun, enter_as_site, membership_of
 from disttrain.trainers.lightning_trainer.averages import Averages
 from disttrain.trainers.lightning_trainer.skips import LightningSkips, batch_size_of
 from disttrain.trainers.lightning_trainer.validation import LightningValidation
@@ -122,7 +122,9 @@ class LightningHooks:
             steps = min(steps, -(-trainer.max_steps // len(trainer.optimizers)))
         output = trainer.log_dir if trainer.loggers else None  # log_dir broadcasts, so all workers must read it
         world = connect(trainer.strategy.model)
-        saved = worker_files.agree(self._saved(trainer), step_of(trainer), world)
+        saved = self._saved(trainer)
+        self._request = as_begun(self._request, saved, world)
+        saved = worker_files.agree(saved, step_of(trainer), world)
         batch_size = self._request.batch_size or batch_size_of(trainer, 1 if self._site is None else trainer.world_size)
         tokenizer = getattr(pl_module, "tokenizer", None) or getattr(trainer.datamodule, "tokenizer", None)
         hashes = self._request.tokenizer or tokenizer_metadata(tokenizer)
@@ -307,7 +309,9 @@ class LightningHooks:
 def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
     """Gives a trainer a strategy. Its optimizer comes from the module's ``configure_optimizers``, as always."""
     if optimizer is not None:
-        raise UserError("return the optimizer from configure_optimizers(), such as MuonConfig().build(self)")
+        raise UserError("a LightningModule chooses its optimizer: return it from configure_optimizers(), with the present one's "
+                        "rate and decay, as by MuonConfig(lr=RATE, adamw_lr=RATE, weight_decay=DECAY, "
+                        "adamw_weight_decay=DECAY).build(self)")  # fmt: skip
     if trainer.state.status == "running":
         raise UserError("attach() comes before fit()")
     if any(isinstance(each, LightningHooks) for each in trainer.callbacks):

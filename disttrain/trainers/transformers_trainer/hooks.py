@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from accelerate.utils.operations import recursively_apply
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback
@@ -35,13 +34,14 @@ from disttrain.integrations.meshes import refuse_several_models
 from disttrain.integrations.request import Request
 from disttrain.integrations.unwrapping import SHARDED
 from disttrain.optim import MatrixOptimizer, OptimizerConfig
-from disttrain.optim.torch_optimizers import ImportedOptimizerConfig
 from disttrain.strategies import DDPConfig
 from disttrain.trainers import worker_files
-from disttrain.trainers.hosted import HostedTraining, enter_as_site, membership_of
-from disttrain.trainers.sharded_trainers import built_on_shards, sharding_inside_hosts, why_inside_hosts
+from disttrain.trainers.hosted import HostedTraining, as_begun, enter_as_site, membership_of
+from disttrain.trainers.sharded_trainers import sharding_inside_hosts, why_inside_hosts
 from disttrain.trainers.site_seeds import vary_sample_order
+from disttrain.trainers.transformers_trainer.gathering import gather_in_a_step
 from disttrain.trainers.transformers_trainer.skips import TrainerSkips
+from disttrain.trainers.transformers_trainer.swapping import OptimizerSwap
 from disttrain.trainers.transformers_trainer.validation import TrainerValidation
 from disttrain.trainers.worker_files import Saved
 from disttrain.worlds.process.differences import refuse_differences
@@ -71,14 +71,14 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
     _training: HostedTraining
     _skips: TrainerSkips
 
-    def __init__(self, trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> None:
+    def __init__(self, trainer: Any, swap: OptimizerSwap | None, request: Request) -> None:
         self._request = request
         self._site: AttachedSite | None = None
         self._validation: TrainerValidation | None = None
         self.handle = Handle(enter=lambda: membership_of(self._entered()))
         self._data_seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
         self._trainer = trainer
-        self._optimizer = optimizer
+        self._swap = swap
         self._checkpoint: str | None = None
         self._trial: Any = None
         self._undo = ExitStack()
@@ -94,12 +94,10 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             return loop(*args, **kwargs)
         self._checkpoint = kwargs.get("resume_from_checkpoint")
         self._trial = kwargs.get("trial")
-        building: AbstractContextManager[None] = nullcontext()
-        if self._optimizer is not None and trainer.optimizer is None:  # model_init has dropped it, or it awaits the shards
-            if trainer.is_fsdp_enabled:
-                building = built_on_shards(trainer.accelerator, self._optimizer)
-            else:
-                trainer.optimizer = self._optimizer.build(trainer.model)
+        if self._request.to_resume_auto is not None and not trainer.is_fsdp_enabled:  # the strategy decides how data are loaded
+            saved = worker_files.read(self._file(Path(self._checkpoint)), None) if self._checkpoint else Saved()
+            self._request = as_begun(self._request, saved, connect(trainer.model))
+        building = nullcontext() if self._swap is None else self._swap.for_training(self._checkpoint)
         vars(trainer.model).pop("_is_accelerate_prepared", None)  # an earlier evaluate() would keep it out of DDP
         try:
             self._seed_this_site()
@@ -235,7 +233,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             is_a_known_loop=True,
             hands_over_clipping=self._site is None,
             collects_optimizer_state=True,
-            loop_weighs_gradients=request.strategy.build().replicated and _counts_all_tokens(trainer),
+            loop_weighs_gradients=_counts_all_tokens(trainer),
         )
 
     def _follow_the_run(self, site: "AttachedSite", state: Any, control: Any) -> None:
@@ -263,7 +261,8 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
             training.undo.enter_context(wrapped(trainer, name, wrapper))
         if self._site is None:
             training.undo.enter_context(wrapped(trainer.accelerator, "clip_grad_norm_", self._clip))
-        if training.world.size > 1 and not training.attached.strategy.replicated:
+        # A site's Trainer gathers only among that site's processes, which average their gradients in every step.
+        if self._site is None and training.world.size > 1 and not training.attached.strategy.replicated:
             training.undo.enter_context(wrapped(trainer.accelerator, "gather", self._gather))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -301,12 +300,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
         return clip(parameters, max_norm if attached.clip_norm is None else math.inf, *args, **kwargs)
 
     def _gather(self, gather: Callable[[Any], Any], data: Any) -> Any:
-        """Keeps a trainer from waiting for the other workers in every step, only to average its metrics or count its tokens.
-
-        TRL's DPOTrainer gathers 15 times in a step. Outside evaluations, this wrapper repeats the worker's own data once for each
-        worker instead. So sums over workers, and divisions by their number, keep their scale.
-        """
-        return gather(data) if self._evaluates else recursively_apply(partial(_repeated, self._training.world.size), data)
+        return gather(data) if self._evaluates else gather_in_a_step(self._training, gather, data)
 
     # --- between steps ---------------------------------------------------------------------------------------------------
 
@@ -357,7 +351,7 @@ class TrainerHooks(TrainerCallback):  # type: ignore[misc]
 
 
 def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) -> Handle:
-    """Adds the callback to a trainer, and builds ``optimizer`` if it is given. The trainer's schedule sets its learning rates."""
+    """Adds the callback to a trainer, and replaces its optimizer if another one is given."""
     _check_sharding(trainer, request)
     if trainer.model_wrapped is not trainer.model:
         raise UserError("attach() comes before train()")
@@ -365,16 +359,7 @@ def attach(trainer: Any, optimizer: OptimizerConfig | None, request: Request) ->
         raise UserError("this trainer has a strategy already")
     if optimizer is not None and not isinstance(optimizer, OptimizerConfig):
         raise UserError(f"a Trainer takes an optimizer's config, such as MuonConfig(), not {type(optimizer).__name__}")
-    if optimizer is not None:
-        if trainer.optimizer is not None:
-            _notify(trainer, logger.warning, f"{optimizer.name} replaces the Trainer's {type(trainer.optimizer).__name__}: give "
-                                             "an optimizer to only one of Trainer() and attach()")  # fmt: skip
-        optimizer = _with_the_trainers_rate(optimizer, trainer.args, trainer.model)
-        trainer.optimizer = None if trainer.is_fsdp_enabled else optimizer.build(trainer.model)
-        rates = "".join(f", {name}={getattr(optimizer, name)}" for name in ("lr", "adamw_lr") if getattr(optimizer, name, None))
-        _notify(trainer, logger.info, f"optimizer {optimizer.name}{rates}; the Trainer's schedule applies, its weight_decay does "
-                                      f"not, and lr replaces its learning_rate={trainer.args.learning_rate:g}")  # fmt: skip
-    exchange = TrainerHooks(trainer, optimizer, request)
+    exchange = TrainerHooks(trainer, None if optimizer is None else OptimizerSwap(trainer, optimizer), request)
     trainer.add_callback(exchange)
     for name in ("remove_callback", "pop_callback"):  # let these methods accept the handle in place of the callback
         wrap(trainer, name, lambda method, callback: method(exchange if callback is exchange.handle else callback))
@@ -402,19 +387,6 @@ def _check_sharding(trainer: Any, request: Request) -> None:
                 'call trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")')  # fmt: skip
 
 
-def _with_the_trainers_rate(optimizer: OptimizerConfig, args: Any, model: torch.nn.Module) -> OptimizerConfig:
-    """Lets the AdamW inside a matrix optimizer have the rate that the user has given the Trainer, unless it has one of its own.
-
-    The default of ``adamw_lr`` suits pretraining. It is a hundred times the rate at which embeddings are usually fine-tuned.
-    """
-    is_unset = hasattr(optimizer, "adamw_lr") and "adamw_lr" not in optimizer.model_fields_set
-    if isinstance(optimizer, ImportedOptimizerConfig):
-        is_unset = optimizer.adamw_lr is None and optimizer.takes_only_matrices(model)
-    if is_unset and args.learning_rate > 0 and args.learning_rate != type(args).learning_rate:
-        return optimizer.model_copy(update={"adamw_lr": args.learning_rate})
-    return optimizer
-
-
 def _counts_all_tokens(trainer: Any) -> bool:
     """Returns whether a trainer divides its loss by the tokens of all workers."""
     return bool(trainer.args.average_tokens_across_devices and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func))
@@ -423,10 +395,6 @@ def _counts_all_tokens(trainer: Any) -> bool:
 def _notify(trainer: Any, log: Callable[..., None], text: str) -> None:
     if trainer.is_local_process_zero():
         log("%s", text)
-
-
-def _repeated(times: int, tensor: torch.Tensor) -> torch.Tensor:
-    return torch.cat([tensor.reshape(1) if tensor.ndim == 0 else tensor] * times)
 
 
 def _metrics(logs: dict[str, Any]) -> dict[str, float]:

@@ -63,7 +63,9 @@ class TrainerSkips:
         """Estimates the tokens of all workers from a log, which assumes that all train as much as this one; 0 without a count."""
         balancer, world = self._training.attached.balancer, self._training.world
         tokens = logs.get("num_tokens") or logs.get("num_input_tokens_seen") or 0
-        if world.elastic or not balancer.table.pace or not balancer.totals:
+        if world.elastic:  # the Trainer has counted only this site's
+            return int(tokens * world.size)
+        if not balancer.table.pace or not balancer.totals:
             return int(tokens)
         works = [balancer.totals[worker].work for worker in range(world.size)]
         own = works[world.rank] if logs.get("num_tokens") else max(works)  # only TRL leaves out the steps that were skipped
