@@ -121,8 +121,9 @@ class FixedMembership(Membership):
         steps = summary["steps"] - account.first_step
         if self._of_fsdp is None:
             entries = sum(each.numel() for each in self._attached.module.parameters() if each.requires_grad)
+            per_step = max(1.0, self._attached.route.synced_passes / ratio / max(1, steps))  # DDP sends in each such pass
             cast_bytes = steps * all_reduce_wire_bytes(2 * entries, account.world.size)
-            baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes)
+            baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes).times(per_step)
         else:
             baseline = self._of_fsdp.times(1 / ratio)
         sources = {source: round(size / ratio) for source, size in self._sources.items()}

@@ -63,6 +63,10 @@ class ChosenRoute(GradientRoute):
         if self._present is not self._usual:
             self._present.restore(saved)
 
+    @property
+    def synced_passes(self) -> int:
+        return self._usual.synced_passes
+
     # --- the present route's own -------------------------------------------------------------------------------------
 
     @property

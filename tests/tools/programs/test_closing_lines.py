@@ -57,7 +57,9 @@ def train(model, optimizer, habit, steps=STEPS):
     dist.barrier()
     before = bytes_sent()
     for _ in range(steps):
-        if "two passes" in habit and "fsdp" in habit:
+        if "unmarked passes" in habit:
+            model(torch.randn(4, 512)).square().mean().backward()
+        elif "two passes" in habit and "fsdp" in habit:
             model.set_requires_gradient_sync(False)
             model(torch.randn(4, 512)).square().mean().backward()
             model.set_requires_gradient_sync(True)
@@ -93,6 +95,7 @@ def in_bytes(text):
     ("habit", "baseline"),
     [
         ("two passes", "torch DDP's"),
+        ("unmarked passes", "torch DDP's"),
         ("fp16", "fp16_compress_hook's"),
         ("PowerSGD", "powerSGD_hook's estimated"),
         ("ZeRO", "torch DDP's"),
@@ -183,11 +186,11 @@ def by_a_call(habit):
     return plain, exchange.summary()
 
 
-@pytest.mark.parametrize("habit", ["ZeRO", "fsdp", "fsdp, inside hosts", "fsdp, hybrid"])
+@pytest.mark.parametrize("habit", ["ZeRO", "unmarked passes", "fsdp", "fsdp, inside hosts", "fsdp, hybrid"])
 def test_a_call_of_attach_has_the_same_baseline(launched, habit):
     for plain, summary in launched(2, by_a_call, habit):
         assert summary["own_exchange"]["bytes"] == pytest.approx(plain, rel=0.04)
-        assert summary["own_exchange"]["is_estimate"] == (habit != "ZeRO")
+        assert summary["own_exchange"]["is_estimate"] == ("fsdp" in habit)
         assert ("optimizer_bytes" in summary) == (habit == "ZeRO")
 
 
