@@ -112,9 +112,9 @@ def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool 
     """Time a few dozen steps of a command, stop it, and report whether the network slows it, and what compression would gain.
 
     The command is the one with which you train, on every host. Its model must be in DDP, FSDP2 or DeepSpeed, also through
-    Accelerate, Fabric or a Trainer. Its steps are true training steps. Afterwards the files that it has written are removed,
-    and those that it has changed or deleted are put back. Uploads cannot be undone, so switch them off. It needs Linux 5.5 or
-    later. The command's own output goes to stderr.
+    Accelerate, Fabric or a Trainer. Its steps are true training steps. It changes no older file, and its new files are
+    removed. The trial ends before the program saves weights, and trackers stay offline. It needs Linux 5.9 or later.
+    The command's own output goes to stderr.
 
     For example: disttrain profile torchrun --nproc-per-node 8 train.py
 

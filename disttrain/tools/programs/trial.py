@@ -82,6 +82,13 @@ class ProgramTrial(Guest):
         self._loss_scale = LatestScale()
         self._optimizers = OptimizerSteps(self._after_the_optimizer, partial(end_trial, ended, NO_EXCHANGE))
 
+    @property
+    def has_trained(self) -> bool:
+        return self._first is not None
+
+    def parameters(self) -> list[nn.Parameter]:
+        return [each for model in self._models.values() for each in model.trained]
+
     # --- the program's models ----------------------------------------------------------------------------------------
 
     def meet(self, ddp: DistributedDataParallel) -> None:

@@ -3,6 +3,7 @@
     python saving_program.py HABITS          trains in two processes
     python saving_program.py HABIT STEP      is a child that saves
 
+Those saves hold no weights, so a trial lets them go on. The weights are saved after 25 steps.
 Libraries are imported where they are used, so that a child starts quickly.
 """
 
@@ -11,6 +12,7 @@ import json
 import multiprocessing
 import os
 import pickle
+import random
 import shutil
 import socket
 import subprocess
@@ -19,7 +21,9 @@ from pathlib import Path
 
 import numpy as np
 
-FORMATS = ("torch", "torch into a file", "torch through memory", "safetensors", "numpy", "memmap", "pickle", "distributed")
+from tests.tools.profiling.second_job import use_the_shared_files
+
+FORMATS = ("torch", "torch into a file", "torch through memory", "safetensors", "numpy", "memmap", "pickle")
 WAYS = ("overwrite", "rename into place", "keep a backup", "rotate", "rotate first", "clear", "swap folders", "link the latest")
 PROCESSES = ("worker", "fork", "new python")
 MOMENTS = ("start", "before the first step", "in training")
@@ -51,32 +55,10 @@ def write_by_torch(kind, path, values):
     elif kind == "torch into a file":
         with open(path, "wb") as file:
             torch.save(state, file)
-    elif kind == "torch through memory":
+    else:
         memory = io.BytesIO()
         torch.save(state, memory)
         Path(path).write_bytes(memory.getvalue())
-    else:
-        import torch.distributed.checkpoint as checkpoint
-
-        checkpoint.save(state, checkpoint_id=path, no_dist=True)
-
-
-def read(kind, path):
-    import torch
-    import torch.distributed.checkpoint as checkpoint
-    from safetensors.numpy import load_file
-
-    if kind == "distributed":
-        state = {"values": torch.zeros(1000)}
-        checkpoint.load(state, checkpoint_id=path, no_dist=True)
-        return state["values"]
-    if kind == "numpy":
-        return np.load(path)
-    if kind == "memmap":
-        return np.fromfile(path, np.float32)
-    if kind == "pickle":
-        return pickle.loads(Path(path).read_bytes())
-    return (load_file if kind == "safetensors" else torch.load)(path)["values"]
 
 
 def remove(path):
@@ -134,12 +116,6 @@ def published(way, folder, path):
     return path
 
 
-def resumed_step(habit):
-    path = Path(habit["folder"], "checkpoints.txt").read_text().splitlines()[-1]
-    (step,) = set(read(habit["format"], path).tolist())
-    return step
-
-
 def save_all(habits, moment, step):
     for habit in (each for each in habits if each["moment"] == moment):
         if habit["process"] == "worker":
@@ -162,13 +138,17 @@ def work(habits, rank, port):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     own = habits[rank::2]
+    draw = random.Random(json.dumps(own))
     save_all(own, "before the first step", 100)
     for step in range(101, 1000):
         model(torch.randn(4, 16)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if step % 30 == 0:
+        use_the_shared_files(draw)
+        if step % 15 == 0:
             save_all(own, "in training", step)
+        if step == 125:
+            dist.barrier()
             checkpoint.save(model.state_dict(), checkpoint_id="out/of_all_workers")
 
 

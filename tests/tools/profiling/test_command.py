@@ -34,7 +34,7 @@ class Model(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters())
 
 trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=9)
-trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(400, 64), 8))
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(4000, 64), 8))
 """
 
 
@@ -77,12 +77,16 @@ def test_a_trial_times_all_exchanges_and_ends_the_script_around_the_program(tmp_
         (["sh", "-c", "(setsid sleep 300 &); exit 7"], 1, "failed with exit code 7"),
         (["strategy.name=co2", "true"], 2, "takes no settings"),
         (["./srun", "python", "train.py"], 2, "put `disttrain profile` after srun"),
+        (["sh", "-c", "./sbatch job.sh; sleep 300"], 2, "put `disttrain profile` after sbatch"),
+        (["./ray", "job", "submit"], 2, "a running Ray cluster"),
+        ([*PROFILE, "true"], 2, "is inside the command of another"),
         (["sh", "-c", f"{shlex.join(DISTTRAIN)} attach train.py; sleep 300"], 2, "profile it without `attach`"),
         ([], 2, "the command that trains is missing"),
     ],
 )
 def test_a_command_that_trains_nothing_is_told_so(command, code, message):
-    Path("srun").touch(0o755)
+    for name in ("srun", "sbatch", "ray"):
+        Path(name).touch(0o755)
     ending = finished([*PROFILE, *command])
     assert ending[:2] == (code, "")
     assert message in ending[2]
@@ -140,16 +144,17 @@ def test_two_hosts_leave_their_folder_as_it_was():
     for code, output, errors in on_two_hosts([*PROFILE, "--json"], "train.py", "out", "long", "save_at_30", "fp16_hook"):
         assert code == 0, errors
         findings = json.loads(output)
-        assert (list(findings["exchanges"]), findings["cut_short"]) == (ALL, "")
+        assert (list(findings["exchanges"]), findings["cut_short"]) == (ALL, "the program was about to save weights")
         assert findings["setting"]["own_hook"] == "fp16_compress_hook"
     assert (saved(), Path("out-first.pt").read_text()) == (["out-first.pt"], "older")
 
 
 @pytest.mark.slow
-def test_a_program_that_ends_too_early_is_told_how_long_a_trial_is():
+def test_a_program_that_saves_too_early_is_told_how_long_a_trial_is():
     code, _, errors = finished([*PROFILE, *ONE_HOST, "train.py", "out"])
     assert (code, saved()) == (2, [])
-    assert "ended too early. A trial needs 12 steps" in errors
+    assert "saves weights too early" in errors
+    assert "A trial needs 12 steps" in errors
 
 
 @pytest.mark.slow
@@ -159,7 +164,7 @@ def test_an_older_checkpoint_survives(way):
     Path("old/model").write_text("weights")
     code, _, errors = finished([*PROFILE, *ONE_HOST, "train.py", "out", "long", way])
     assert (code, Path("old/model").read_text()) == (0, "weights"), errors
-    assert "older ones put back" in errors
+    assert "changes to older files were left out" in errors
 
 
 @pytest.mark.slow

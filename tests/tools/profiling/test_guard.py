@@ -1,31 +1,34 @@
-"""A profiled command leaves the files as they were. These commands train nothing, so they start quickly."""
+"""A profiled command changes no older file. These commands train nothing, so they start quickly."""
 
-import errno
+import fcntl
 import os
 import random
+import shlex
 import signal
+import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import psutil
 import pytest
 
-from disttrain.tools.profiling.guard import files, keeping
+from disttrain.tools.profiling.guard import made
 from disttrain.tools.profiling.guard.changes import FileChange
 from disttrain.tools.profiling.guard.files import GuardedFiles
-from disttrain.tools.profiling.guard.keeping import LARGEST_COPY, CannotKeep
-from disttrain.tools.profiling.guard.places import CACHE_VARIABLES, JOURNAL, cache_folders, journal_folders
-from disttrain.tools.profiling.guard.restoring import SECONDS_AFTER_THE_LAST_HEARTBEAT
+from disttrain.tools.profiling.guard.places import cache_folders
 from tests.launch.launchers import Launched, finished
-from tests.tools.profiling.folders import PROFILE, state_of
+from tests.tools.profiling.folders import PROFILE, kill_the_whole_job, state_of
+from tests.tools.profiling.second_job import FAULT, LOCKS, SecondJob
 from tests.waiting import wait_until
 
 HARM = "mv out/last.pt out/previous.pt; echo new > out/last.pt; rm -r out/step_1; mkdir out/step_2; echo more >> out/log"
 ANY_CHANGES = """
 import ctypes, os, random, shutil, sys
+from tests.tools.profiling.second_job import use_the_shared_files
 
 def write(path, mode):
     with open(path, mode) as file:
@@ -46,12 +49,16 @@ CHANGES = [
     lambda a, b: shutil.rmtree(a),
     lambda a, b: os.truncate(a, draw.randrange(3)),
     lambda a, b: in_its_folder(a),
+    lambda a, b: os.chmod(a, 0o700),
+    lambda a, b: os.utime(a, (1, 1)),
     lambda a, b: ctypes.CDLL(None).renameat2(-100, a.encode(), -100, b.encode(), 2),  # exchanges the two
 ]
 made = 0
 for seed in sys.argv[2:]:
     draw = random.Random(seed + sys.argv[1])
+    print('begins', flush=True)
     for _ in range(60):
+        use_the_shared_files(draw)
         a, b = (os.path.join("out", seed, *draw.choices("abc", k=draw.randint(1, 3))) for _ in range(2))
         try:
             draw.choice(CHANGES)(a, b)
@@ -85,22 +92,12 @@ def waiting_after(script, name="ready"):
     return launched
 
 
-def kill_the_whole_job(launched):
-    processes = launched.processes()
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for each in processes:
-            with suppress(ProcessLookupError):
-                os.kill(each, number)
-    launched.end(20)
+def python(code):
+    """Returns a shell's command that runs ``code``."""
+    return shlex.join([sys.executable, "-c", code])
 
 
-def large_file(path):
-    with open(path, "wb") as file:
-        file.truncate(LARGEST_COPY + 1)
-    return os.stat(path)
-
-
-# --- commands --------------------------------------------------------------------------------------------------------
+# --- older files -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -108,65 +105,195 @@ def large_file(path):
     [
         HARM,
         "rm -r out; mkdir out; echo new > out/last.pt",
-        "mv out backup; mkdir out; echo new > backup/last.pt; echo more >> backup/log",
+        "mv out backup; mkdir out out/step_1; echo new > out/step_1/model.pt",
         "cp -r out/step_1 out/step_2; ln -sfn step_2 out/latest; echo new > out/latest/model.pt",
         "ln out/last.pt out/best.pt; echo new > out/best.pt; sed -i s/older/new/ out/log",
         "printf new | dd of=out/last.pt conv=notrunc; truncate -s 2 out/log",
+        "touch out/log; chmod 600 out/last.pt; chmod 700 out/step_1; touch -h out/latest",
+        "exec 3< out/log; echo new > /dev/fd/3; echo new > /proc/self/fd/3",
+        "echo new > out/next; mv out/next out/last.pt; test ! -e out/next",
         "cd out/step_1; env -i /bin/sh -c 'rm model.pt; echo new > ../latest/../last.pt'",
         "mkdir out/.cache; mv out/last.pt out/.cache; echo new > \"out/it's\nnew $(printf '\\377')\"",
     ],
 )
-def test_the_work_of_a_shell_is_undone(before, script):
+def test_the_work_of_a_shell_goes_on_and_changes_nothing(before, script):
     errors = profiled(f"{script}; echo all done")
     assert "all done" in errors
     assert "warning" not in errors
     assert (state_of("out"), os.listdir()) == (before, ["out"])
 
 
-@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.slow)])
-def test_any_changes_are_undone_also_if_two_hosts_make_them(seeds):
+def older_files(seeds):
+    paths = []
     for seed in seeds:
         draw = random.Random(seed)
         for name in ("a/a/a", "a/a/b", "a/b", "b/a", "c"):
-            path = Path("out", str(seed), name)
+            paths.append(path := Path("out", str(seed), name))
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(draw.randbytes(draw.randrange(20)))
         os.link(f"out/{seed}/c", f"out/{seed}/b/b")
         os.symlink("../a/a", f"out/{seed}/b/c")
-    before = state_of("out")
     Path("change.py").write_text(ANY_CHANGES)
-    change = f"{sys.executable} change.py {{}} {' '.join(map(str, seeds))}"
-    hosts = [waiting_after(change.format(name), name) for name in ("first", "second")]
-    assert state_of("out") != before
-    for name in ("first", "second"):
-        Path(name).unlink()
-    for host in hosts:
-        errors = host.end(200)[2]
-        assert int(errors.partition("made ")[2].split()[0]) > 10 * len(seeds)
+    return paths
+
+
+def changing(host, seeds):
+    return Launched([*PROFILE, "change.py", host, *seeds])
+
+
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 80), marks=pytest.mark.slow)])
+def test_any_changes_of_two_hosts_leave_older_files_and_a_second_job_alone(seeds):
+    job = SecondJob(seeds[0], older_files(seeds))
+    with job.running():
+        for host in [changing(name, seeds) for name in ("first", "second")]:
+            errors = host.end(400)[2]
+            assert int(errors.partition("made ")[2].split()[0]) > 10 * len(seeds)
+            assert FAULT not in errors
+
+
+def test_any_changes_leave_nothing_behind():
+    older_files(range(8))
+    before = state_of("out")
+    assert "made " in changing("alone", range(8)).end(100)[2]
     assert state_of("out") == before
 
 
-def test_a_large_checkpoint_is_kept_without_a_copy():
-    older = large_file("out/large.pt")
-    large_file("out/large.log")
-    assert "size 4" in profiled("echo new > out/large.pt; echo more >> out/large.log; stat -c 'size %s' out/large.pt")
-    assert os.path.samestat(os.stat("out/large.pt"), older)
-    assert os.path.getsize("out/large.pt") == os.path.getsize("out/large.log") == older.st_size
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
+def test_any_changes_lose_nothing_if_the_whole_trial_is_killed(seed):
+    job = SecondJob(seed, older_files([seed]))
+    with job.running():
+        launched = changing("killed", [seed] * 1000)
+        assert launched.process.stderr.readline() == "begins\n"
+        time.sleep(random.Random(seed).uniform(0, 0.5))
+        assert FAULT not in kill_the_whole_job(launched)
 
 
-@pytest.mark.parametrize("script", ["printf new | dd of=out/large.pt conv=notrunc", "truncate -s 5 out/large.pt"])
-def test_a_command_ends_before_a_change_that_cannot_be_undone(script):
-    older = large_file("out/large.pt")
-    errors = profiled(f"{script}; echo went on")
-    assert "out/large.pt for good: it would be changed in place, and is too large to copy" in errors
-    assert "went on" not in errors
-    assert os.stat("out/large.pt").st_mtime_ns == older.st_mtime_ns
+def test_an_inherited_descriptor_leads_nowhere_but_the_output_arrives():
+    inner = shlex.join([*PROFILE, "sh", "-c", "echo new >&3 && { echo new >&4; } 2> /dev/null || echo printed > /dev/stderr"])
+    Path("job.log").write_text("older\n")
+    before = state_of("out")
+    finished(["sh", "-c", f"{inner} 3>> out/log 4<> out/last.pt 2>> job.log"])
+    assert state_of("out") == before
+    assert Path("job.log").read_text().startswith("older\nprinted\n")
 
 
-def test_a_large_file_may_be_opened_for_updates_and_is_named_if_it_gets_one():
-    large_file("out/data")
-    assert "warning" not in profiled("exec 3<> out/data")
-    assert "out/data is not as it was before the trial" in profiled("exec 3<> out/data; echo new >&3")
+def test_a_program_that_needs_a_change_is_told_which_file():
+    code, _, errors = finished([*PROFILE, "sh", "-ec", "echo new > out/last.pt; grep -q new out/last.pt"])
+    assert code == 2
+    assert f"may have needed that for {Path.cwd()}/out/last.pt. Give it an empty folder" in errors
+
+
+def test_a_memory_map_is_read_from_the_real_file_and_written_in_memory():
+    np.arange(10, dtype=np.uint8).tofile("data.bin")
+    errors = profiled(python("import numpy; data = numpy.memmap('data.bin'); data[0] = 100; print('sum', data.sum())"))
+    assert "sum 145" in errors
+    assert Path("data.bin").read_bytes() == bytes(range(10))
+
+
+# --- databases and locks ---------------------------------------------------------------------------------------------
+
+
+def database_with_a_row(mode):
+    database = sqlite3.connect("out/rows.db", isolation_level=None)
+    database.executescript(f"pragma journal_mode={mode}; create table rows (text); insert into rows values ('older')")
+    return database
+
+
+@pytest.mark.parametrize(("mode", "stays_open"), [("delete", False), ("wal", False), ("wal", True)])
+def test_a_database_is_read_but_not_written_and_gets_no_journal(mode, stays_open):
+    with closing(database_with_a_row(mode)) as database:
+        if not stays_open:
+            database.close()
+        listed = sorted(os.listdir("out"))
+        code = (
+            "import os, sqlite3; rows = sqlite3.connect('out/rows.db'); print(rows.execute('select * from rows').fetchall());"
+            "print(sorted(os.listdir('out'))); rows.execute('delete from rows'); rows.commit(); print('went on')"
+        )
+        errors = profiled(python(code))
+    assert f"[('older',)]\n{listed}" in errors
+    assert ("\nwent on" in errors) == (mode == "wal" and not stays_open)  # its own log then takes the change
+    with closing(sqlite3.connect("out/rows.db")) as database:
+        assert database.execute("select * from rows").fetchall() == [("older",)]
+
+
+def test_a_reader_of_a_database_has_its_real_lock_and_sees_new_rows():
+    code = (
+        "import os, sqlite3, time; rows = sqlite3.connect('out/rows.db'); rows.execute('begin');"
+        "rows.execute('select * from rows').fetchall(); open('ready', 'w').close()\n"
+        "while os.path.exists('ready'): time.sleep(0.01)\n"
+        "rows.commit()\n"
+        "while len(rows.execute('select * from rows').fetchall()) == 1: time.sleep(0.01)"
+    )
+    with closing(database_with_a_row("delete")) as database:
+        launched = Launched([*PROFILE, sys.executable, "-c", code])
+        wait_until(Path("ready").exists)
+        database.execute("pragma busy_timeout=0")
+        with pytest.raises(sqlite3.OperationalError, match="locked"):
+            database.execute("insert into rows values ('refused')")
+        Path("ready").unlink()
+        database.executescript("pragma busy_timeout=60000; insert into rows values ('newer')")
+        assert "trained no model" in launched.end(60)[2]
+        assert database.execute("select * from rows").fetchall() == [("older",), ("newer",)]
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_a_lock_on_a_file_that_is_opened_to_be_overwritten_is_the_real_one(kind):
+    def is_free(file):
+        try:
+            LOCKS[kind](file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    code = f"""
+import fcntl, os, time
+def wait(name):
+    open(name, "w").close()
+    while os.path.exists(name): time.sleep(0.01)
+with open("out/log", "w") as file:
+    try:
+        fcntl.{kind}(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        open("refused", "w").close()
+    fcntl.{kind}(file, fcntl.LOCK_EX)
+    print(os.getpid(), file=file, flush=True)
+    wait("locked")
+wait("closed")
+"""
+    with open("out/log", "a") as file:
+        assert is_free(file)
+        launched = Launched([*PROFILE, sys.executable, "-c", code])
+        wait_until(Path("refused").exists)
+        LOCKS[kind](file, fcntl.LOCK_UN)
+        wait_until(Path("locked").exists)
+        assert not is_free(file)
+        Path("locked").unlink()
+        wait_until(lambda: Path("closed").exists() and is_free(file))
+        Path("closed").unlink()
+    launched.end(60)
+    assert Path("out/log").read_text() == "older log"
+
+
+def test_the_locks_of_hugging_face_work_on_older_files():
+    Path("out/data.lock").touch()
+    before = state_of("out")
+    assert "\nlocked" in "\n" + profiled(python("import filelock\nwith filelock.FileLock('out/data.lock', 30): print('locked')"))
+    assert state_of("out") == before
+
+
+# --- the trial's own files -------------------------------------------------------------------------------------------
+
+
+def test_new_files_behave_as_without_the_guard():
+    script = (
+        "umask 027; mkdir -p new/a; cd new; echo first > a/x; echo second > a/x; mv a b; echo third > y; mv y b/x; ln b/x z;"
+        "echo more >> z; printf '#!/bin/sh\\necho runs' > run; chmod u+x run; ./run; mkfifo pipe; ln -s b/x link; cat link;"
+        "echo 12345 > cut.bin; truncate -s 3 cut.bin; printf x | dd of=cut.bin conv=notrunc status=none; cat cut.bin; rm z;"
+        "rmdir b 2>&1 || mkdir b 2>&1 || true; find . -printf '%p %M\\n' | sort; cd .."
+    )
+    errors = profiled(script)
+    assert os.listdir() == ["out"]
+    assert errors.startswith(subprocess.run(["sh", "-ec", script], capture_output=True, text=True, check=True).stdout)
 
 
 def test_downloads_stay_for_the_real_run(tmp_path):
@@ -176,10 +303,11 @@ def test_downloads_stay_for_the_real_run(tmp_path):
     assert sorted(state_of("home")) == ["hub", "hub/models--gpt2", "hub/models--gpt2/blob"]
 
 
-@pytest.mark.parametrize("variable", CACHE_VARIABLES)
-def test_a_cache_that_shares_its_folder_with_checkpoints_is_guarded(before, tmp_path, variable):
-    profiled(HARM, **{variable: str(tmp_path / "out")})
-    assert state_of("out") == before
+def test_older_files_are_guarded_in_a_cache_too(tmp_path):
+    Path("out").rename("hf_cache")
+    before = state_of("hf_cache")
+    profiled(HARM.replace("out/", "hf_cache/"), HF_HUB_CACHE=str(tmp_path / "hf_cache"))
+    assert state_of("hf_cache").items() >= before.items()
 
 
 @pytest.mark.parametrize(
@@ -195,7 +323,7 @@ def test_a_cache_that_shares_its_folder_with_checkpoints_is_guarded(before, tmp_
         ("TRITON_CACHE_DIR", "triton/alice", False),
     ],
 )
-def test_a_variables_folder_is_left_alone_only_if_it_is_named_after_its_tool(tmp_path, monkeypatch, variable, name, is_a_cache):
+def test_a_variables_folder_keeps_new_files_only_if_it_is_named_after_its_tool(tmp_path, monkeypatch, variable, name, is_a_cache):
     monkeypatch.setenv(variable, f"{tmp_path}/{name}")
     assert (str(tmp_path / name) in cache_folders()) == is_a_cache
 
@@ -207,44 +335,46 @@ def test_a_failed_command_is_told_that_its_log_is_gone():
 
 
 def test_what_others_write_meanwhile_stays():
-    launched = waiting_after("mkdir out/step_2; touch out/step_2/model.pt; echo trial >> out/log")
+    script = "mkdir out/step_2; touch out/step_2/model.pt opened.csv; exec 3> table.csv; echo trial >&3; touch ready"
+    then = "echo trial >&3; echo trial > table.csv; rm table.csv opened.csv; mv out/step_2 moved"
+    launched = Launched([*PROFILE, "sh", "-ec", f"{script}; while test -e ready; do sleep 0.05; done; {then}"])
+    wait_until(Path("ready").exists)
     Path("out/step_2/notes").write_text("the user's")
-    Path("out/other.pt").write_text("another job's")
-    with open("out/log", "a") as log:
-        print("another job", file=log, flush=True)
+    with open("table.csv", "a") as table:
+        print("another job", file=table)
+    with open("opened.csv", "a") as opened:
         Path("ready").unlink()
         errors = launched.end(60)[2]
-    assert (os.listdir("out/step_2"), Path("out/other.pt").exists()) == (["notes"], True)
-    assert Path("out/log").read_text().endswith("another job\n")
-    assert "out/step_2 is not as it was before the trial: it holds files that the trial has not made" in errors
-    assert "out/log is not as it was before the trial: another program has written it" in errors
+        print("written later", file=opened)
+    assert os.listdir("out/step_2") == ["notes"]
+    assert Path("table.csv").read_text() == "trial\nanother job\ntrial\n"
+    assert Path("opened.csv").read_text() == "written later\n"
+    assert "out/step_2, which stays: it holds files that the trial has not made" in errors
+    assert "table.csv, which stays: another program has written it" in errors
 
 
-@pytest.mark.parametrize("first_to_end", [0, 1])
-def test_of_two_hosts_the_last_restores_what_both_have_changed(before, first_to_end):
-    scripts = [HARM, "cd out; mv last.pt previous.pt; echo newer > last.pt; touch step_2/shard; echo more >> log; cd .."]
-    hosts = [waiting_after(script, f"ready{number}") for number, script in enumerate(scripts)]
-    Path(f"ready{first_to_end}").unlink()
-    wait_until(lambda: not hosts[first_to_end].processes("/bin/sh") + hosts[first_to_end].processes("/usr/bin/sh"))
-    assert Path("out/last.pt").read_text() == "newer\n"
-    Path(f"ready{1 - first_to_end}").unlink()
-    for host in hosts:
-        host.end(60)
-    assert state_of("out") == before
+def test_a_trial_ends_when_another_job_writes_a_file_that_it_may_overwrite():
+    launched = waiting_after("exec 3<> new.db; touch new.db-journal")
+    Path("new.db").write_text("another job's")
+    code, _, errors = launched.end(60)
+    assert code == 2
+    assert "new.db, which the trial has made and may overwrite" in errors
+    assert sorted(os.listdir()) == ["new.db", "new.db-journal", "out"]
 
 
-def test_a_folder_keeps_its_time_if_one_host_moves_a_file_to_which_another_writes(before):
-    writing = waiting_after("echo more >> out/step_1/model.pt", "writing")
-    moving = waiting_after("mv out/step_1/model.pt out/step_1/moved.pt", "moving")
-    Path("moving").unlink()
-    wait_until(lambda: not Path("out/step_1/moved.pt").exists())
-    Path("writing").unlink()
-    for host in (writing, moving):
-        host.end(60)
-    assert state_of("out") == before
+def test_on_a_disk_that_other_hosts_write_only_empty_files_are_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr(made, "is_local", lambda _: False)
+    Path("private").mkdir()
+    files = GuardedFiles("private")
+    for name, contents in (("empty", b""), ("table.csv", b"a row")):
+        descriptor = files.answer(FileChange("open", str(tmp_path / name), flags=os.O_WRONLY | os.O_CREAT, mode=0o644))
+        os.write(descriptor, contents)
+        os.close(descriptor)
+    assert list(files.remove_what_was_made()) == [str(tmp_path / "table.csv")]
+    assert sorted(os.listdir()) == ["out", "private", "table.csv"]
 
 
-# --- kills -----------------------------------------------------------------------------------------------------------
+# --- signals ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("victim", ["profile", "its process group", "the guard"])
@@ -258,138 +388,40 @@ def test_sigkill_ends_the_command_and_loses_nothing(before, victim):
         os.killpg(launched.process.pid, signal.SIGKILL)
     launched.end(60)
     launched.assert_nothing_is_left()
-    assert (state_of("out"), os.listdir()) == (before, ["out"])
+    assert state_of("out").items() >= before.items()
+    assert Path("out/step_2").exists() == (victim == "the guard")
 
 
-def test_after_the_whole_job_was_killed_the_next_start_restores_the_files(before):
-    kill_the_whole_job(waiting_after(HARM))
-    profiled("true")
-    assert (state_of("out"), os.listdir()) == (before, ["out"])
-
-
-# --- journals, in a folder that no other trial on this machine uses --------------------------------------------------
-
-
-@pytest.fixture
-def journal(tmp_path, monkeypatch):
-    folder = tmp_path / f"{JOURNAL}test"
-    monkeypatch.setattr(files, "journal_folders", lambda _: [str(folder)])
-    return folder
-
-
-def change(guarded, action, path):
-    guarded.before(FileChange(action, os.path.abspath(path)))
-
-
-def in_a_trial_that_is_killed(work):
-    if (child := os.fork()) == 0:
-        try:
-            work(GuardedFiles())
-        finally:
-            os._exit(0)
-    os.waitpid(child, 0)
-
-
-def overwrite_and_save(guarded):
-    for action, name in (("truncate", "last.pt"), ("append", "log"), ("create", "step_2.pt"), ("create", "step_3.pt")):
-        change(guarded, action, f"out/{name}")
-        with open(f"out/{name}", "a") as file:
-            file.write("trial")
-
-
-def recovered():
-    guarded = GuardedFiles()
-    guarded.recover(os.getcwd())
-    guarded.restore()
-
-
-def test_recovery_spares_what_a_real_run_has_written_since(journal, capsys):
-    in_a_trial_that_is_killed(overwrite_and_save)
-    time.sleep(SECONDS_AFTER_THE_LAST_HEARTBEAT + 0.1)  # no call can set the time of a file's last change of status
-    for name in ("last.pt", "log", "step_3.pt"):
-        Path("out", name).write_text("a real run's checkpoint")
-    recovered()
-    assert {Path("out", name).read_text() for name in ("last.pt", "log", "step_3.pt")} == {"a real run's checkpoint"}
-    assert Path("out/last.pt.before-profile").read_text() == "older last.pt"
-    assert not Path("out/step_2.pt").exists()
-    assert not journal.exists()
-    assert "The older one is" in capsys.readouterr().err
-
-
-def test_a_guard_that_is_killed_with_the_lock_and_in_a_line_is_recovered(journal, before):
-    def work(guarded):
-        overwrite_and_save(guarded)
-        (member,) = journal.glob("running-*")
-        (journal / "lock").write_text(member.name.removeprefix("running-"))
-        with next(journal.glob("notes-*")).open("a") as notes:
-            notes.write('\n{"note": {"pa')
-
-    in_a_trial_that_is_killed(work)
-    recovered()
-    assert (state_of("out"), journal.exists()) == (before, False)
-
-
-def test_a_guard_on_another_host_counts_as_dead_once_its_heartbeat_has_stopped(journal, before):
-    in_a_trial_that_is_killed(overwrite_and_save)
-    (member,) = journal.glob("running-*")
-    member.write_text("another-host 1 1\n")
-    recovered()
-    assert Path("out/last.pt").read_text() == "trial"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("disttrain.tools.profiling.guard.members.HEARTBEAT_TIMEOUT_SECONDS", -1)
-        recovered()
-    assert state_of("out") == before
-
-
-def test_a_disk_without_hard_links_gets_copies_of_small_files_only(journal, before, monkeypatch):
-    def refuse(*_, **__):
-        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))  # as link(2) does there
-
-    monkeypatch.setattr(keeping.os, "link", refuse)
-    large_file("large.pt")
-    guarded = GuardedFiles()
-    overwrite_and_save(guarded)
-    change(guarded, "remove", "out/log")
-    os.remove("out/log")
-    for action in ("remove", "truncate"):
-        with pytest.raises(CannotKeep, match="too large to copy"):
-            change(guarded, action, "large.pt")
-    assert not guarded.restore().left
-    assert (state_of("out"), journal.exists()) == (before, False)
-
-
-def test_a_journal_that_leads_elsewhere_is_not_used(journal):
-    journal.symlink_to("out")
-    with pytest.raises(CannotKeep, match="belongs to another user"):
-        change(GuardedFiles(), "remove", "out/last.pt")
-
-
-def test_the_journal_of_a_file_does_not_depend_on_the_working_folder(tmp_path, monkeypatch):
-    best = next(journal_folders(str(tmp_path / "out")))
-    monkeypatch.chdir("out/step_1")
-    assert next(journal_folders(str(tmp_path / "out/step_1/missing"))) == best
-    assert os.stat(os.path.dirname(best)).st_dev == tmp_path.stat().st_dev
+def test_signals_break_no_held_call():
+    code = """
+import os, pickle, shutil, signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+for _ in range(300):
+    os.mkdir("a"), os.rename("a", "b"), os.rmdir("b")
+signal.setitimer(signal.ITIMER_REAL, 0)
+print("unbroken:", shutil.rmtree.avoids_symlink_attacks, pickle.loads(pickle.dumps(os.remove)) is os.remove)
+"""
+    assert "unbroken: True True" in profiled(python(code))
 
 
 # --- other systems ---------------------------------------------------------------------------------------------------
 
 
 def test_a_system_that_cannot_hold_calls_is_refused_unless_the_user_insists():
-    inner = f"{' '.join(PROFILE)} echo it has run"  # Linux allows a process only one listener
+    inner = f"PYTHONPATH=${{PYTHONPATH##*:}} {' '.join(PROFILE)} echo it has run"  # Linux allows a process only one listener
     errors = profiled(inner)
-    assert "the trial could not undo it" in errors
+    assert "another program already holds this one's system calls" in errors
     assert "it has run" not in errors
     errors = profiled(f"DISTTRAIN_PROFILE_UNGUARDED=1 {inner}")
     assert "whatever the program writes or deletes in the trial stays" in errors
     assert "it has run" in errors
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk needs root")
-def test_a_program_may_clear_and_fill_the_disk_that_has_the_journal():
-    trial = "find disk -mindepth 1 -delete; cat /dev/zero > disk/last.pt"
-    script = f"mount -t tmpfs -o size=4m none disk; cp -a out/* disk; {' '.join(PROFILE)} sh -c '{trial}'; cp -a disk after"
-    Path("disk").mkdir()
-    done = subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, text=True)
-    assert "No space left" in done.stderr
-    assert state_of("after") == state_of("out")
+@pytest.mark.skipif(os.path.exists("/dev/nvidia-uvm"), reason="the driver is loaded")
+def test_nvidias_driver_is_loaded_before_the_command_loses_the_right_to(tmp_path):
+    Path("nvidia-modprobe").write_text('#!/bin/sh\necho "$@" $(grep NoNewPrivs /proc/self/status) > loaded')
+    Path("nvidia-modprobe").chmod(0o755)
+    without_rights = ["setpriv", "--bounding-set=-sys_admin"] if os.geteuid() == 0 else []
+    finished([*without_rights, *PROFILE, "true"], environment={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    assert Path("loaded").read_text() == "-u -c=0 NoNewPrivs: 0\n"

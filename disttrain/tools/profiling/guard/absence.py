@@ -1,4 +1,4 @@
-"""Notices a process that trains although the trial has not arrived in it, so that nothing would ever end it.
+"""Notices a training that the trial does not reach, so that nothing would ever end it.
 
 A tool may load torch without the trial, and is left alone. It counts as training once it opens a port, as every process group
 does, or has computed for long.
@@ -18,6 +18,17 @@ WITHOUT_THE_TRIAL = (
     "`{}` runs torch without the trial, and would have trained to its end. The trial gets into a program by PYTHONPATH, so a "
     "script must keep that value first, as in `export PYTHONPATH=$PYTHONPATH:.`, and start Python without -I, -E or -S"
 )
+BY_A_DAEMON = ("sbatch", "qsub", "bsub", "ssh", "docker", "podman", "kubectl")
+"""Programs that have a command started by somebody else. A script may use srun and ray for less, so `arrival.py` judges those."""
+OUT_OF_REACH = (
+    "{0} starts the program where disttrain can neither end it nor guard your files: put `disttrain profile` after {0} and its "
+    "options, directly before the command that trains"
+)
+
+
+def refusal_to_run(program: str) -> str:
+    name = os.path.basename(program)
+    return OUT_OF_REACH.format(name) if name in BY_A_DAEMON and (not os.path.isabs(program) or os.path.exists(program)) else ""
 
 
 def refusal_to_listen(call: HeldCall) -> str:

@@ -1,16 +1,27 @@
-"""Says which paths the guard leaves alone, and where the journal for any other lies."""
+"""Says what kind of file a path names: none that is stored, a cache's, a text, a lock, or a database's companion."""
 
 import os
 import re
-from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
-JOURNAL = ".disttrain-profile-"
-"""Begins the name of a journal's folder. The user's number follows."""
-NOT_STORED = re.compile(r"/(proc|sys|dev(?!/shm/))/|/dev/shm/(torch_\d|nccl-|sem\.|psm_|cuda\.shm|__KMP)[^/]*$")
-"""Devices, the system's state, and the shared memory through which data loaders pass every batch."""
-COMPILED = re.compile(r"/(__pycache__|torchinductor_[^/]*)(/|$)")
+import psutil
+
+NOT_STORED = re.compile(
+    r"/(proc(?!/\d+/fd/\d)|sys|dev(?!/shm/))/"
+    r"|/dev/shm/(torch_\d|nccl-|sem\.|psm_|cuda\.shm|__KMP|mpich_|sm_segment\.|vader_segment\.|ucx_)[^/]*$"
+)
+"""Devices, the system's state, and the shared memory through which data loaders and workers pass their tensors."""
+DESCRIPTOR = re.compile(r"/proc/\d+/fd/\d+$")
+TEXT = re.compile(r"\.(log|txt|out|err|csv|tsv|jsonl?|ya?ml|md|lock|pid)$")
+"""Files that are written from their start to their end."""
+LOCK = re.compile(r"[/._-](lock|lck|pid)(file)?$", re.IGNORECASE)
+COMPANION = re.compile(r"(-journal|-wal|-shm|\.wal)$")
+"""Follows the name of a database. Whoever opens that next applies such a file to it."""
+TABLE_OF_READERS = re.compile(r"(-shm|/lock\.mdb|\.l?mdb-lock)$")
+"""SQLite and LMDB write there even to read. They do without it on a disk that is read-only."""
+LOCAL_DISKS = {"ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "overlay"}
+"""File systems that no other host writes, so that Linux can report every write."""
+INDUCTORS_CACHE = re.compile(r"/torchinductor_[^/]*(/|$)")
 CACHE_VARIABLES = ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR")
 CACHE_WORDS = {"hf", "huggingface", "hub", "datasets", "triton", "inductor", "torchinductor"}
 """Such a variable's folder needs one of these in its name. Any other, such as /scratch/alice, may also hold checkpoints."""
@@ -21,8 +32,9 @@ def is_inside(path: str, folder: str) -> bool:
     return f"{path}/".startswith(f"{folder.rstrip('/')}/")
 
 
-def is_in_a_journal(path: str) -> bool:
-    return f"/{JOURNAL}" in path
+def is_local(folder: str) -> bool:
+    mounts = {each.mountpoint: each.fstype for each in psutil.disk_partitions(all=True) if is_inside(folder, each.mountpoint)}
+    return bool(mounts) and mounts[max(mounts, key=len)] in LOCAL_DISKS
 
 
 def cache_folders() -> list[str]:
@@ -41,31 +53,3 @@ def cache_folders() -> list[str]:
 
 def _is_named_as_a_cache(folder: str) -> bool:
     return not CACHE_WORDS.isdisjoint(re.findall("[a-z]+", Path(folder).name.lower()))
-
-
-def journal_folders(folder: str) -> Iterator[str]:
-    """Yields the places for the journal of the files in ``folder``, the best first.
-
-    Hard links need the same mount. The best is that mount's highest folder in which the user may write. No program removes that,
-    and all hosts that share the files choose it too, whatever their working folders.
-    """
-    while not os.path.isdir(folder):
-        folder = os.path.dirname(folder)
-    device = os.stat(folder).st_dev
-    above = []
-    for each in map(str, [folder, *Path(folder).parents]):
-        if os.stat(each).st_dev != device:
-            break
-        above.append(each)
-        if each in _mount_points():
-            break
-    for each in reversed(above):
-        if os.access(each, os.W_OK | os.X_OK):
-            yield os.path.join(each, f"{JOURNAL}{os.geteuid()}")
-
-
-@cache
-def _mount_points() -> set[str]:
-    """Includes bind mounts, which have the device of their source."""
-    lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-    return {os.fsdecode(re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4])) for line in lines}
