@@ -39,12 +39,27 @@ WRAPPED = {
         ("lightning.pytorch.trainer.trainer", "Trainer.fit", "train"),
         ("pytorch_lightning.trainer.trainer", "Trainer.fit", "train"),
     ],
-    "profile": _ALWAYS,
+    "profile": [
+        *_ALWAYS,
+        ("torch.serialization", "save", "save"),
+        *((f"safetensors.{kind}", name, "save") for kind in ("torch", "numpy") for name in ("save", "save_file")),
+        *(("numpy", name, "save") for name in ("save", "savez", "savez_compressed")),
+        *(("torch.distributed.checkpoint.state_dict_saver", name, "save_checkpoint") for name in ("save", "async_save")),
+        ("transformers.trainer", "Trainer._save_checkpoint", "save_checkpoint"),
+        ("deepspeed.runtime.engine", "DeepSpeedEngine.save_checkpoint", "save_checkpoint"),
+        ("numpy", "memmap.__new__", "map_array"),
+        ("wandb.sdk.wandb_init", "init", "start_wandb"),
+        ("mlflow.tracking._tracking_service.utils", "_resolve_tracking_uri", "locate_mlflow"),
+        ("ray", "init", "start_ray"),
+        ("ray.util.client_connect", "connect", "refuse_ray"),
+        ("ray.dashboard.modules.job.sdk", "JobSubmissionClient.submit_job", "refuse_ray"),
+    ],
 }
-"""For each verb: a module, a function in it, and that function's wrapper in `in_program.py`."""
+"""For each verb: a module, a function in it, and its wrapper in `in_program.py`, `in_profiled_program.py` or `arrival.py`."""
 _TRAINING = ("build_ddp", "build_engine", "fully_shard", "refuse_sharding", "train")
 """The wrappers that show a distributed training. A Python without disttrain is a mere tool until it comes to one of these."""
 _marks: "list[mmap.mmap]" = []
+_of_the_guard: "dict[str, Any]" = {}
 
 
 class _WrappingFinder:
@@ -56,7 +71,7 @@ class _WrappingFinder:
 
     def find_spec(self, name: str, path: "Sequence[str] | None", target: "ModuleType | None" = None) -> "ModuleSpec | None":
         spec = PathFinder.find_spec(name, path, target) if name in self._modules else None
-        if spec is None:
+        if spec is None or spec.loader is None:  # a mere folder of that name has no loader
             return None
         loader: Any = spec.loader
         execute = loader.exec_module
@@ -79,7 +94,9 @@ class _WrappingFinder:
 
         @wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if _is_a_tool(wrapper):
+            if wrapper in _of_the_guard:
+                return _of_the_guard[wrapper](original, *args, **kwargs)
+            if "torch" not in sys.modules or _is_a_tool(wrapper):
                 return original(*args, **kwargs)
             return _in_program().call(self._instructions, wrapper, original, *args, **kwargs)
 
@@ -140,6 +157,7 @@ def _greet_the_guard(verbs: "Sequence[str]") -> None:
     arrival = module_from_spec(spec)
     spec.loader.exec_module(arrival)
     arrival.arrive(verbs)
+    _of_the_guard.update(arrival.WRAPPERS)
 
 
 def _run_the_hidden_sitecustomize() -> None:
