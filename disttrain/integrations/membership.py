@@ -75,7 +75,8 @@ class FixedMembership(Membership):
     def __init__(self, account: Account) -> None:
         self._account = account
         self._attached = account.attached
-        self._of_fsdp = self._attached.route.baseline
+        self._route = self._attached.route  # the driver drops it at the end
+        self._of_fsdp = self._route.baseline
         self._has_others = account.world.size > 1 or self._of_fsdp is not None
         if account.world.size > 1 and fsdp_modules_of(self._attached.module):
             from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
@@ -84,7 +85,7 @@ class FixedMembership(Membership):
         self._sources = Counter[CallSite]()
         if dist.is_initialized() and dist.get_world_size() > 1:
             world = account.world
-            nearby = self._attached.route.nearby
+            nearby = self._route.nearby
             program = ProgramTraffic(world.traffic, nearby or ranks_nearby(world), 1 if nearby else world.shard_group.size)
             self._attached.weights.undo.enter_context(program.counting())
             self._sources = program.sources
@@ -121,7 +122,7 @@ class FixedMembership(Membership):
         steps = summary["steps"] - account.first_step
         if self._of_fsdp is None:
             entries = sum(each.numel() for each in self._attached.module.parameters() if each.requires_grad)
-            per_step = max(1.0, self._attached.route.synced_passes / ratio / max(1, steps))  # DDP sends in each such pass
+            per_step = max(1.0, self._route.synced_passes / ratio / max(1, steps))  # DDP sends in each such pass
             cast_bytes = steps * all_reduce_wire_bytes(2 * entries, account.world.size)
             baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes).times(per_step)
         else:
