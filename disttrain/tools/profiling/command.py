@@ -36,7 +36,7 @@ SAVES_EARLY = (
 )
 NEEDS_OLDER_FILES = (
     "A trial changes no older file, and the program may have needed that for {}. Give it an empty folder for its output, and new "
-    "files for its databases"
+    "files for its databases, or remove what it would remove"
 )
 MOST_NAMED = 3
 WHERE_TO_LOOK = (

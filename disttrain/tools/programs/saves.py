@@ -2,26 +2,32 @@
 
 import traceback
 from collections.abc import Iterable, Iterator, Mapping
+from math import prod
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
+WHOLE = (nn.Module, torch.Tensor, np.ndarray, torch.TypedStorage, torch.UntypedStorage, type, ModuleType)
+"""The attributes of these are not searched."""
+
 
 def holds_weights(saved: Any, trained: Iterable[nn.Parameter]) -> bool:
-    """Returns whether ``saved`` holds a model, a state dict, or an array that has the shape of a ``trained`` matrix.
+    """Returns whether ``saved`` holds a model, a state dict, or an array shaped as a ``trained`` matrix or their vector.
 
     ``pickle`` gives each tensor's storage to ``torch.save``. That counts if a trained parameter lies in it.
     """
     parameters = list(trained)
-    shapes = {tuple(getattr(each, "ds_shape", each.shape)) for each in parameters}  # ZeRO-3 leaves the parameter itself empty
+    of_each = [tuple(getattr(each, "ds_shape", each.shape)) for each in parameters]  # ZeRO-3 leaves the parameter itself empty
+    shapes = {shape for shape in of_each if len(shape) > 1} | ({(sum(map(prod, of_each)),)} if parameters else set())
     for key, value in _leaves("", saved, set()):
         if isinstance(value, nn.Module | nn.Parameter):
             return True
         if isinstance(value, torch.Tensor | np.ndarray):
-            is_a_matrix = value.ndim > 1 and "float" in str(value.dtype)
-            if key.endswith(".weight") or (is_a_matrix and (key == "weight" or tuple(value.shape) in shapes)):
+            looks_like_weights = (key == "weight" and value.ndim > 1) or tuple(value.shape) in shapes
+            if key.endswith(".weight") or (looks_like_weights and "float" in str(value.dtype)):
                 return True
         elif isinstance(value, torch.TypedStorage | torch.UntypedStorage):
             storage = getattr(value, "_untyped_storage", value)
@@ -36,15 +42,15 @@ def is_for_a_collective() -> bool:
 
 
 def _leaves(key: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """Yields all that is in dicts, lists and dataclasses, each with its innermost key."""
+    """Yields all that is in dicts, lists and the attributes of objects, each with its innermost key."""
     if id(value) in seen:
         return
     if isinstance(value, Mapping):
         children: Iterable[tuple[Any, Any]] = value.items()
     elif isinstance(value, list | tuple):
         children = ((key, each) for each in value if not isinstance(each, int | float | str))
-    elif hasattr(type(value), "__dataclass_fields__"):
-        children = getattr(value, "__dict__", {}).items()
+    elif hasattr(value, "__dict__") and not isinstance(value, WHOLE):
+        children = vars(value).items()
     else:
         yield key, value
         return

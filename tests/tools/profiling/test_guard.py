@@ -5,6 +5,7 @@ import os
 import random
 import shlex
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -111,6 +112,7 @@ def python(code):
         "printf new | dd of=out/last.pt conv=notrunc; truncate -s 2 out/log",
         "touch out/log; chmod 600 out/last.pt; chmod 700 out/step_1; touch -h out/latest",
         "exec 3< out/log; echo new > /dev/fd/3; echo new > /proc/self/fd/3",
+        "echo new > /proc/self/cwd/out/last.pt; echo new > /proc/$$/root$PWD/out/log",
         "echo new > out/next; mv out/next out/last.pt; test ! -e out/next",
         "cd out/step_1; env -i /bin/sh -c 'rm model.pt; echo new > ../latest/../last.pt'",
         "mkdir out/.cache; mv out/last.pt out/.cache; echo new > \"out/it's\nnew $(printf '\\377')\"",
@@ -425,3 +427,65 @@ def test_nvidias_driver_is_loaded_before_the_command_loses_the_right_to(tmp_path
     without_rights = ["setpriv", "--bounding-set=-sys_admin"] if os.geteuid() == 0 else []
     finished([*without_rights, *PROFILE, "true"], environment={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
     assert Path("loaded").read_text() == "-u -c=0 NoNewPrivs: 0\n"
+
+
+# --- what a program expects of its own files ---------------------------------------------------------------------------
+
+USES_OPEN_FILES = """
+import os, tempfile, numpy as np
+with open("cached", "wb") as file:
+    np.savez(file, a=np.arange(3))
+assert np.load("cached")["a"].sum() == 3
+open("state.json", "w").write("first")
+with open("state.json"):
+    open("state.json", "w").write("next")
+    assert open("state.json").read() == "next"
+with tempfile.NamedTemporaryFile(dir=".") as file:
+    open("part", "w").write("whole")
+    os.replace("part", file.name)
+    assert open(file.name).read() == "whole"
+with open("gone", "w"):
+    os.remove("gone")
+    assert not os.path.exists("gone")
+with open("out/large.log", "a+") as log:
+    log.write("more")
+print("all done")
+"""
+
+
+def test_the_trials_own_files_behave_as_usual_while_it_has_them_open():
+    with open("out/large.log", "wb") as log:
+        log.truncate(2**25)
+    assert "all done" in profiled(python(USES_OPEN_FILES))
+    assert (os.listdir(), os.path.getsize("out/large.log")) == (["out"], 2**25)
+
+
+def test_a_new_file_that_another_job_has_locked_stays():
+    launched = waiting_after("touch job.lock")
+    with open("job.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        os.remove("ready")
+        assert "job.lock, which stays: another program has locked it" in launched.end(60)[2]
+    assert Path("job.lock").exists()
+
+
+def test_another_jobs_socket_in_a_new_folder_stays():
+    launched = waiting_after("mkdir sockets")
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(os.path.abspath("sockets/a"))
+        server.listen()
+        os.remove("ready")
+        launched.end(60)
+        assert os.listdir("sockets") == ["a"]
+
+
+def test_a_program_that_waits_for_an_older_file_to_go_is_ended_and_the_file_is_named(before):
+    run = (
+        "import runpy, disttrain.tools.profiling.guard.supervisor as guard\n"
+        "guard.MOST_IDLE_SECONDS = 1\n"
+        "runpy.run_module('disttrain', run_name='__main__')"
+    )
+    script = "rm out/log; while test -e out/log; do sleep 0.2; done"
+    code, _, errors = finished([sys.executable, "-c", run, "profile", "sh", "-c", script])
+    assert (code, state_of("out")) == (2, before)
+    assert "out/log is gone, and a trial removes no older file" in " ".join(errors.split())

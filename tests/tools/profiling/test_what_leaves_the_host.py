@@ -4,6 +4,7 @@ import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -85,6 +86,9 @@ def folder(tmp_path, monkeypatch):
         (nn.Linear(7, 7).state_dict(), True),
         ({"ema": nn.Sequential(nn.LayerNorm(7)).state_dict(), "step": 3}, True),
         (TrainingState([torch.zeros(3, 4, dtype=torch.bfloat16)]), True),
+        (SimpleNamespace(state=SimpleNamespace(model=MODEL.state_dict())), True),
+        (nn.utils.parameters_to_vector(MODEL.parameters()).detach(), True),
+        (SimpleNamespace(losses=torch.zeros(3), library=torch, kind=nn.Linear), False),
         ({"kernel": np.zeros((3, 4))}, True),
         (MODEL.weight.untyped_storage(), True),
         (torch.zeros(3, 4).untyped_storage(), False),

@@ -16,7 +16,7 @@ from disttrain.tools.profiling.guard.system_calls import LOCKING, WRITING, HeldC
 AT_FDCWD = -100
 AT_SYMLINK_NOFOLLOW, AT_REMOVEDIR, AT_SYMLINK_FOLLOW = 0x100, 0x200, 0x400
 PATH_MAX = 4096
-_OWN_DESCRIPTORS = re.compile(r"^/(dev|proc/self|proc/thread-self)/fd(?=/)")
+_OWN_FOLDER = re.compile(r"^/(dev(?=/fd/)|proc/(thread-)?self(?=/(fd|cwd|root)/))")
 _STREAMS = {"/dev/stdin": "/dev/fd/0", "/dev/stdout": "/dev/fd/1", "/dev/stderr": "/dev/fd/2"}
 _AS_FLOCK = {fcntl.F_RDLCK: fcntl.LOCK_SH, fcntl.F_WRLCK: fcntl.LOCK_EX}
 
@@ -119,7 +119,7 @@ class WaitingThread:
         name = self.text(address)
         if not name:
             raise FileNotFoundError(errno.ENOENT, name)
-        name = _OWN_DESCRIPTORS.sub(f"{self._folder}/fd", _STREAMS.get(name, name))
+        name = _OWN_FOLDER.sub(self._folder, _STREAMS.get(name, name))
         if NOT_STORED.match(name) or DESCRIPTOR.match(name):
             return name
         start = f"{self._folder}/root" if os.path.isabs(name) else self._entry(folder)

@@ -24,8 +24,6 @@ from disttrain.tools.profiling.guard.places import (
 )
 from disttrain.tools.profiling.guard.stand_ins import StandIns
 
-LARGEST_COPY = 2**24
-"""A log or lock file up to this size that is opened to be read too gets a stand-in with its contents."""
 SECONDS_FOR_OTHER_HOSTS = 3.0
 """How long a new folder waits at the end, while other guards remove their files from it."""
 
@@ -84,9 +82,10 @@ class GuardedFiles:
         return bool(INDUCTORS_CACHE.search(path)) or any(is_inside(path, each) for each in self._caches)
 
     def _is_gone(self, path: str) -> bool:
-        if path in self._gone:
-            return True
-        return not self.made.is_own(path) and not self._gone.isdisjoint(map(str, Path(path).parents))
+        return path in self._gone or (not self.made.is_own(path) and self._lies_in_what_is_gone(path))
+
+    def _lies_in_what_is_gone(self, path: str) -> bool:
+        return not self._gone.isdisjoint(map(str, Path(path).parents))
 
     def _would_act_on_another(self, path: str) -> bool:
         """Returns whether a new file at ``path`` would be the journal of a database that is not the trial's."""
@@ -101,7 +100,8 @@ class GuardedFiles:
         path = os.path.realpath(path) if DESCRIPTOR.match(path) else path
         is_the_users = not ("/__pycache__/" in path or any(each.search(path) for each in (LOCK, COMPANION, INDUCTORS_CACHE)))
         with suppress(FileNotFoundError):
-            if is_the_users and os.lstat(path).st_mtime < self._started and not self.made.is_own(path):
+            is_older = os.lstat(path).st_mtime < self._started or os.path.isdir(path)  # the trial may have written into it
+            if is_the_users and is_older and not self.made.is_own(path):
                 self.withheld[path] = None
 
     # --- contents ----------------------------------------------------------------------------------------------------
@@ -133,9 +133,8 @@ class GuardedFiles:
 
     def _appending(self, change: FileChange, flags: int) -> int:
         """Lets a new text only grow. The trial then overwrites nothing if another job writes the same log or table."""
-        is_a_text = TEXT.search(change.path) or not ("." in os.path.basename(change.path) or change.flags & os.O_EXCL)
         is_new = change.flags & (os.O_TRUNC | os.O_EXCL)
-        if is_a_text and is_new and flags & os.O_WRONLY and not self._is_in_a_cache(change.path):
+        if TEXT.search(change.path) and is_new and flags & os.O_WRONLY and not self._is_in_a_cache(change.path):
             return flags | os.O_APPEND
         return flags
 
@@ -151,11 +150,10 @@ class GuardedFiles:
         if not os.access(path, os.W_OK):
             raise _error(errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES)
         path = os.path.realpath(path)
-        is_a_small_text = (flags & os.O_APPEND or LOCK.search(path)) and status.st_size <= LARGEST_COPY
         if flags & os.O_RDWR and not flags & os.O_TRUNC:
             if TABLE_OF_READERS.search(path):
                 raise _error(errno.EROFS)
-            if not is_a_small_text:  # SQLite, HDF5 and numpy's memmap open a file so, even if they only read it
+            if not (flags & os.O_APPEND or LOCK.search(path)):  # SQLite, HDF5 and memmap open a file so, even to read it
                 self.read_only[path] = None
                 return os.open(path, flags & ~os.O_ACCMODE)
         if not flags & os.O_APPEND:
@@ -251,6 +249,10 @@ class GuardedFiles:
 
     # --- between calls, and at the end -------------------------------------------------------------------------------
 
+    def not_really_gone(self) -> list[str]:
+        """Returns the older files that the program believes it has removed or moved."""
+        return sorted(each for each in self._gone if "/__pycache__/" not in each and not self.made.is_own(each))
+
     def catch_up(self) -> None:
         """Also removes what the program has removed while it still had it open."""
         self.made.notice_writers()
@@ -269,7 +271,7 @@ class GuardedFiles:
         """Returns the files that stay, each with the reason. Caches stay too. All processes of the trial must have ended."""
         self.stand_ins.close()
         self.made.notice_writers()
-        paths = [each for each in self.made.paths() if not self._is_in_a_cache(each)]
+        paths = [each for each in self.made.paths() if not self._is_in_a_cache(each) or self._lies_in_what_is_gone(each)]
         folders = [each for each in paths if os.path.isdir(each) and not os.path.islink(each)]
         files = sorted(set(paths) - set(folders), key=lambda each: (bool(COMPANION.search(each)), each))
         staying = {path: reason for path in files if (reason := self._remove_finally(path))}
@@ -287,6 +289,8 @@ class GuardedFiles:
                 return "on this disk, disttrain cannot see whether another host has written it"
             if self.made.is_needed(path):
                 return "its database stays"
+            if self.made.is_locked(path):
+                return "another program has locked it"
             return "" if self.made.remove(path) else "another program has written it, or has it open for that"
         except OSError as error:
             return f"it could not be removed ({error.strerror})"

@@ -17,8 +17,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+import psutil
+
 from disttrain.tools.profiling.guard.changes import AT_FDCWD
 from disttrain.tools.profiling.guard.places import COMPANION, is_inside, is_local
+from disttrain.tools.profiling.guard.processes import is_open_only_in_the_command
 
 RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
 # From linux/inotify.h.
@@ -171,7 +174,7 @@ class MadeFiles:
     # --- removing ----------------------------------------------------------------------------------------------------
 
     def remove(self, path: str, replacement: str = "") -> bool:
-        """Removes one of the trial's own, unless somebody has it open for writing. Returns whether it has."""
+        """Removes one of the trial's own, unless another job has it open for writing. Returns whether it has."""
         if not self.is_own(path):
             return False
         made = self._names[path]
@@ -182,8 +185,9 @@ class MadeFiles:
         elif replacement:
             os.replace(replacement, path)
         elif is_a_folder:
-            for entry in list(os.scandir(path)):
-                if stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode):  # the guard does not see how they are made
+            entries = list(os.scandir(path))  # the guard does not see how sockets are made
+            if all(stat.S_ISSOCK(each.stat(follow_symlinks=False).st_mode) and _may_go(each.path) for each in entries):
+                for entry in entries:
                     os.unlink(entry)
             os.rmdir(path)
         else:
@@ -206,7 +210,7 @@ class MadeFiles:
             return False
 
     def cut(self, made: MadeFile, size: int = 0) -> bool:
-        """Cuts a file to ``size``, unless somebody has it open. Returns whether it has that size now."""
+        """Cuts a file to ``size``, unless another job has it open. Returns whether it has that size now."""
         if os.fstat(made.handle).st_size == size:
             return True
         with self._lease(made, os.O_WRONLY) as (descriptor, is_undisturbed):
@@ -218,6 +222,17 @@ class MadeFiles:
         """Returns False for a file with contents that another host may have written unseen."""
         status = os.lstat(path)
         return self._names[path].is_watched or not (stat.S_ISREG(status.st_mode) and status.st_size)
+
+    def is_locked(self, path: str) -> bool:
+        """Returns whether somebody holds a file's ``flock``, for which it need not be open for writing."""
+        if not (self.is_own(path) and stat.S_ISREG(self._names[path].status.st_mode)):
+            return False
+        with open(self._names[path].link, "rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
 
     def is_needed(self, path: str) -> bool:
         """Returns whether ``path`` is the journal of a database that stays."""
@@ -255,21 +270,33 @@ class MadeFiles:
 
     @contextmanager
     def _lease(self, made: MadeFile, access: int) -> Iterator[tuple[int, Callable[[], bool]]]:
-        """Context in which any other writer waits in its ``open``. Yields a descriptor, and a test that none has come."""
+        """Context in which any other writer waits in its ``open``. Yields a descriptor, and a test that none has come.
+
+        There is no lease on a file that is open already. The test then looks who has it open.
+        """
         kind = fcntl.F_RDLCK if access == os.O_RDONLY else fcntl.F_WRLCK
         descriptor = os.open(made.link, access)
+        has_a_lease = False
 
         def is_undisturbed() -> bool:
+            is_alone = has_a_lease or is_open_only_in_the_command(made.status)
             self.notice_writers()
-            return not made.is_shared and fcntl.fcntl(descriptor, fcntl.F_GETLEASE) == kind
+            return is_alone and not made.is_shared and (not has_a_lease or fcntl.fcntl(descriptor, fcntl.F_GETLEASE) == kind)
 
         try:
-            with suppress(OSError):  # it is open elsewhere
+            with suppress(OSError):
                 fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored, unlike SIGIO
                 fcntl.fcntl(descriptor, fcntl.F_SETLEASE, kind)
+                has_a_lease = True
             yield descriptor, is_undisturbed
         finally:
             os.close(descriptor)
+
+
+def _may_go(socket: str) -> bool:
+    """Returns whether no process but the trial's listens at this path."""
+    listeners = {each.pid for each in psutil.net_connections("unix") if each.laddr == socket}
+    return listeners <= {each.pid for each in psutil.Process().children(recursive=True)}
 
 
 def _spare_name(path: str) -> str:

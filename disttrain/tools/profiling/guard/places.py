@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 
 NOT_STORED = re.compile(
-    r"/(proc(?!/\d+/fd/\d)|sys|dev(?!/shm/))/"
+    r"/(proc(?!/\d+/(fd/\d|cwd|root))|sys|dev(?!/shm/))/"
     r"|/dev/shm/(torch_\d|nccl-|sem\.|psm_|cuda\.shm|__KMP|mpich_|sm_segment\.|vader_segment\.|ucx_)[^/]*$"
 )
 """Devices, the system's state, and the shared memory through which data loaders and workers pass their tensors."""

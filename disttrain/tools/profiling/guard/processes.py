@@ -1,7 +1,9 @@
 """Finds and kills all processes of a command, also those that have left their parents."""
 
 import ctypes
+import os
 import signal
+import stat
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -23,6 +25,29 @@ def killing_what_is_started() -> Iterator[None]:
         while living := [each for each in psutil.Process().children(recursive=True) if each not in earlier and _is_alive(each)]:
             _kill_together(living)
         _adopt_orphans(False)
+
+
+def is_open_only_in_the_command(file: os.stat_result) -> bool:
+    """Returns whether a descendant has a file open, and nobody else. Other users' processes count if they may write it."""
+    holders = set()
+    for process in psutil.pids():
+        with suppress(OSError):
+            for entry in os.scandir(f"/proc/{process}/fd"):
+                with suppress(OSError):
+                    if os.path.samestat(entry.stat(), file):
+                        holders.add(process)
+    holders.discard(os.getpid())
+    sees_all_writers = os.geteuid() == 0 or not file.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return sees_all_writers and bool(holders) and holders <= {each.pid for each in psutil.Process().children(recursive=True)}
+
+
+def processor_seconds() -> float:
+    """Returns the time for which the living descendants, and those that they have waited for, have computed."""
+    seconds = 0.0
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            seconds += sum(process.cpu_times()[:4])
+    return seconds
 
 
 def _is_alive(process: psutil.Process) -> bool:

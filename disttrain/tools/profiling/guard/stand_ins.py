@@ -13,6 +13,8 @@ from pathlib import Path
 
 SECONDS_TO_LOCK = 0.05
 """A call that the guard has let go on has locked its stand-in by then."""
+LARGEST_COPY = 2**24
+"""A log or lock file up to this size that is opened to be read too gets a stand-in with its contents."""
 MOST_UNREAD_BYTES = 2**26
 """A stand-in that cannot be read is emptied at this size, so that it does not fill the disk."""
 _LOCK = struct.Struct("hhqqi4x")  # struct flock
@@ -41,7 +43,7 @@ class StandIns:
             file = str(self._folder / str(len(self._files)))
             self._files[path] = file
             self._real_paths[file] = path
-            if flags & os.O_RDWR and not flags & os.O_TRUNC and os.path.isfile(path):
+            if flags & os.O_RDWR and not flags & os.O_TRUNC and os.path.isfile(path) and os.path.getsize(path) <= LARGEST_COPY:
                 shutil.copyfile(path, file)
         if flags & os.O_RDWR:
             self._readable.add(self._files[path])

@@ -28,7 +28,7 @@ from disttrain.tools.profiling.guard.absence import refusal_of_a_busy_process, r
 from disttrain.tools.profiling.guard.arrival import GREETING, REFUSALS, UNGUARDED, is_unguarded
 from disttrain.tools.profiling.guard.changes import CannotGuard, FileChange, WaitingThread
 from disttrain.tools.profiling.guard.files import CallAnswer, GuardedFiles
-from disttrain.tools.profiling.guard.processes import killing_what_is_started
+from disttrain.tools.profiling.guard.processes import killing_what_is_started, processor_seconds
 from disttrain.tools.profiling.guard.system_calls import CallListener, HeldCall
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOP_SIGNALS
 
@@ -41,6 +41,10 @@ CONTESTED = "another program writes {}, which the trial has made and may overwri
 TOO_MANY_FILES = (
     "the program makes more files than disttrain can keep track of. Prepare its data beforehand, or raise `ulimit -Hn`"
 )
+MOST_IDLE_SECONDS = 300.0
+IDLE_SHARE = 0.1
+"""A command that uses less of one core for so long waits for something."""
+WAITS = "the program seems to wait until {} is gone, and a trial removes no older file. Remove it yourself"
 MOST_NAMED = 10
 
 
@@ -106,6 +110,7 @@ class _GuardProcess:
         self._listener: CallListener | None = None
         self._waiting_for_locks: list[HeldCall] = []
         self._end: GuardedEnd | None = None
+        self._last_look = (time.monotonic(), 0.0)  # with the processor's seconds until then
 
     def run(self, command: Sequence[str], report: Path) -> NoReturn:
         try:
@@ -185,6 +190,11 @@ class _GuardProcess:
             self._answer(call)
         if self._files.made.contested:
             self._end = GuardedEnd(interruption=CONTESTED.format(self._files.made.contested))
+        then, seconds = self._last_look
+        if time.monotonic() - then > MOST_IDLE_SECONDS:
+            self._last_look = (time.monotonic(), processor_seconds())
+            if abs(self._last_look[1] - seconds) < IDLE_SHARE * MOST_IDLE_SECONDS and (gone := self._files.not_really_gone()):
+                self._end = GuardedEnd(interruption=WAITS.format(" or ".join(gone[:MOST_NAMED])))
 
     def _end_by_now(self, process: Popen[bytes]) -> GuardedEnd | None:
         if self._signals:
