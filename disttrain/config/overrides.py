@@ -93,10 +93,13 @@ def _is_an_optimizer(settings: Settings, path: KeyPath, model: type[BaseModel]) 
 def _keep_rates(settings: Settings, path: KeyPath, before: dict[str, Any]) -> None:
     """Gives the optimizer at ``path`` the rates and decays that it lacks, if it has replaced another one."""
     names = before.get("name"), settings.get((*path, "name"))
-    if names[0] == names[1] or not all(name in optimizers.names() for name in names):
+    is_the_same = names[0] == names[1] and before.get("target") == settings.get((*path, "target"))
+    if is_the_same or not all(name in optimizers.names() for name in names):
         return
     old = WrittenOptimizer(optimizers[before["name"]], before)
-    new = WrittenOptimizer(optimizers[names[1]], settings.get(path))
+    # Another imported class keeps the file's section, whose rate was not written for it.
+    is_given = settings.origin((*path, "lr")) == COMMAND_LINE
+    new = WrittenOptimizer(optimizers[names[1]], settings.get(path) | ({} if is_given else {"lr": None}))
     if reason := why_a_rate_is_needed(old, new):
         settings.add_problem((*path, "lr"), f"must be given, because {reason}", COMMAND_LINE)
     for (*outer, key), value in kept_settings(old, new).items():

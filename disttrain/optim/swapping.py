@@ -7,6 +7,7 @@ steps grow with the gradient, so its rate says nothing about theirs.
 exists, whose groups may each have their own.
 """
 
+import re
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from inspect import signature
@@ -24,6 +25,8 @@ from disttrain.optim.several import members_of
 from disttrain.optim.torch_optimizers import AdamWConfig, ImportedOptimizerConfig, SGDConfig
 
 Group = dict[str, Any]
+DECOUPLED = re.compile("adamw|muon|lion|soap|adafactor", re.IGNORECASE)
+"""The names of imported classes whose weight decay is AdamW's."""
 
 
 class WrittenOptimizer:
@@ -42,6 +45,13 @@ class WrittenOptimizer:
     @property
     def is_sgd(self) -> bool:
         return issubclass(self._class, SGDConfig) or (isinstance(self._target, type) and _is_sgd(self._target))
+
+    @property
+    def adds_decay_to_gradients(self) -> bool:
+        """Whether its weight decay may be a penalty that it normalizes, as Adam's is. AdamW's 0.1 would erase the weights."""
+        arguments = self._written.get("arguments")
+        is_told = isinstance(arguments, Mapping) and arguments.get("decoupled_weight_decay")
+        return self._target is not None and not (self.is_sgd or is_told or DECOUPLED.search(self.name))
 
     def path_of(self, key: str) -> tuple[str, ...]:
         """Returns the place of a rate or decay among the settings; empty if the optimizer has no such setting."""
@@ -99,6 +109,8 @@ def kept_settings(old: WrittenOptimizer, new: WrittenOptimizer) -> dict[tuple[st
     decay = old.given("weight_decay") if new.is_sgd and not old.is_sgd else old.value("weight_decay")
     of_adamw = old.value("adamw_weight_decay")
     kept |= {"weight_decay": decay, "adamw_weight_decay": decay if of_adamw is None else of_adamw}
+    if new.adds_decay_to_gradients and not (old.adds_decay_to_gradients or old.is_sgd):
+        del kept["weight_decay"]
     return {
         new.path_of(key): value
         for key, value in kept.items()
@@ -142,7 +154,8 @@ def built_in_place_of(
         settings = {}
         if keeps_rates and written.given(f"{prefix}lr") is None:
             settings["lr"] = _peak_rate(old_groups[parameter])
-        if "weight_decay" in group and written.given(f"{prefix}weight_decay") is None:
+        keeps_decay = prefix or _is_sgd(type(old)) or not written.adds_decay_to_gradients
+        if keeps_decay and "weight_decay" in group and written.given(f"{prefix}weight_decay") is None:
             settings["weight_decay"] = _decay(old_groups[parameter])
         return settings
 

@@ -170,7 +170,7 @@ IMPORT = "optimizer.name=import optimizer.target=torch.optim"
         ("{name: sgd}", "optimizer=muon optimizer.lr=2e-5", OF_MATRICES | {"weight_decay": 0, "adamw_weight_decay": 0}),
         (ADAMW, "optimizer=sgd optimizer.lr=0.5", {"lr": 0.5, "weight_decay": 0.01}),
         ("{name: adamw}", "optimizer=sgd optimizer.lr=0.5", {"weight_decay": 0}),
-        (ADAMW, f"{IMPORT}:RAdam", {"lr": 2e-5, "adamw_lr": None, "arguments": {"weight_decay": 0.01}}),
+        (ADAMW, f"{IMPORT}:AdamW", {"lr": 2e-5, "adamw_lr": None, "arguments": {"weight_decay": 0.01}}),
         (ADAMW, f"{IMPORT}:Muon", {"lr": 2e-5, "adamw_lr": 2e-5, "arguments": {"weight_decay": 0.01}}),
         (ADAMW, f"{IMPORT}:Rprop", {"lr": 2e-5, "arguments": {}}),
         ("{name: import, target: 'torch.optim:AdamW', lr: 2e-5}", "optimizer=muon", OF_MATRICES),
@@ -189,11 +189,20 @@ def test_another_optimizer_keeps_the_rates_and_decays_that_it_is_not_given(load,
         ("{name: sgd}", "optimizer=muon"),
         ("sgd", 'optimizer={"name":"adamw"}'),
         (ADAMW, f"{IMPORT}:SGD"),
+        ("{name: import, target: 'torch.optim:SGD', lr: 0.1}", "optimizer.target=torch.optim:AdamW"),
     ],
 )
 def test_sgd_and_the_others_do_not_take_each_others_rate(load, old, overrides):
     with pytest.raises(ConfigError, match=r"^command line: optimizer\.lr: must be given, because \w+ replaces \w+, whose"):
         load(f"optimizer: {old}", *overrides.split())
+
+
+@pytest.mark.parametrize(
+    ("overrides", "decay"), [("Adam", None), ("RMSprop", None), ("Adam optimizer.arguments.decoupled_weight_decay=true", 0.01)]
+)
+def test_adamws_decay_does_not_become_a_penalty_in_the_gradient(load, overrides, decay):
+    optimizer = load(f"optimizer: {ADAMW}", *f"{IMPORT}:{overrides}".split()).config.optimizer
+    assert (optimizer.lr, optimizer.arguments.get("weight_decay")) == (2e-5, decay)
 
 
 def test_a_file_without_an_optimizer_has_no_rate_to_keep(load):
