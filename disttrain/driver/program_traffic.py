@@ -36,8 +36,10 @@ from disttrain.worlds.traffic import (
 from disttrain.worlds.world import World
 
 COUNTS_ITSELF = ("disttrain.worlds.torch_world.", "disttrain.driver.inner_ddp.InnerDDP.broadcast")
-LIBRARIES = ("torch.", "deepspeed.", "disttrain.", "contextlib.", "typing_extensions.", "warnings.")
-"""The source of a collective is the line that has called one of these packages. The last three only wrap functions."""
+PASS_IT_ON = ("torch.", "disttrain.driver.collectives.", "typing_extensions.", "warnings.", "contextlib.")
+"""These make a collective only for their caller."""
+LIBRARIES = (*PASS_IT_ON, "deepspeed.", "disttrain.")
+"""The source of a collective is the line that has called one of these packages."""
 PASSES = ("_call_impl", "backward", "closure")
 """Functions of a pass. Lightning runs them inside the optimizer's step, but their collectives are not the optimizer's."""
 
@@ -260,7 +262,7 @@ def _functions_above(frame: FrameType | None) -> Iterator[tuple[str, FrameType]]
 
 
 def _is_counted_already(group: dist.ProcessGroup, caller: FrameType | None) -> bool:
-    function = next((name for name, _ in _functions_above(caller) if not name.startswith("torch.")), "")
+    function = next((name for name, _ in _functions_above(caller) if not name.startswith(PASS_IT_ON)), "")
     return function.startswith("disttrain." if group in COUNTED else COUNTS_ITSELF)
 
 

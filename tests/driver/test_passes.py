@@ -8,6 +8,7 @@ import torch.distributed as dist
 from hypothesis import HealthCheck, Phase, example, given, settings, strategies as st
 from torch.nn.parallel import DistributedDataParallel
 
+import disttrain
 from disttrain.core.errors import UserError
 from disttrain.driver.ddp import earlier_means
 from disttrain.driver.sharded.added_gradients import AddedGradients
@@ -313,3 +314,35 @@ def with_two_cadences():
 def test_a_step_of_some_parameters_leaves_the_others_accumulating(results):
     (one, _), _ = results(errors_by_passes, "ddp", "hook")[0]
     assert results(with_two_cadences)[0] < 1.1 * one
+
+
+def with_unlike_steps(kind, door):
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    personal = torch.nn.Parameter(torch.ones(64))
+    own_optimizer = torch.optim.SGD([personal], 0.1)
+    scaler = torch.amp.GradScaler("cpu", enabled=kind == "overflow")
+    if door == "hook":
+        model.register_comm_hook(disttrain.CommHookState(model, scaler=scaler), disttrain.comm_hook)
+    exchange = door == "attach" and disttrain.attach(model, optimizer, "quantized", scaler=scaler)
+    for step in range(6):
+        overflows = (kind, step, dist.get_rank()) == ("overflow", 0, 1)
+        scaler.scale((model(torch.randn(4, 64)) * personal).square().mean() * (1e38 if overflows else 1)).backward()
+        if kind == "overflow" or dist.get_rank() == 0:
+            scaler.step(optimizer)
+        scaler.step(own_optimizer)
+        scaler.update()
+        if kind == "worker 0 steps":
+            for parameter in model.parameters():
+                dist.broadcast(parameter.data, 0)
+        optimizer.zero_grad()
+        own_optimizer.zero_grad()
+    if exchange:
+        exchange.finish()
+    return model.module.weight.detach()
+
+
+@pytest.mark.parametrize(("kind", "door"), [("overflow", "hook"), ("overflow", "attach"), ("worker 0 steps", "hook")])
+def test_workers_whose_optimizers_step_differently_make_the_same_collectives(results, kind, door):
+    assert torch.equal(*results(with_unlike_steps, kind, door))

@@ -11,6 +11,7 @@ import disttrain
 from disttrain.cli.commands.stores import new_run
 from tests.integrations.hosts import callback, digest, llama, quiet, rank
 from tests.integrations.trainers import trainer
+from tests.sockets import bytes_sent
 from tests.tools.programs.attached import under_attach
 
 SAMPLES = 96
@@ -69,6 +70,24 @@ def test_the_command_keeps_the_samples_and_the_gradient(launched, tmp_path):
         assert len(seen) == SAMPLES / 2
         assert 0 < error_of(gradient, exact) < 0.1
         assert "quantized on 2 workers" in words
+
+
+def counted_and_sent(folder):
+    quiet()
+    os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    each, *_ = watched(folder, steps=24)
+    exchange = disttrain.attach(each, strategy="quantized")
+    counts = []
+    each.add_callback(callback(on_step_end=lambda *_: counts.append((exchange.traffic.host_bytes, bytes_sent()))))
+    each.train()
+    (counted_before, sent_before), *_, (counted, sent) = counts
+    return counted - counted_before, sent - sent_before, exchange.summary().get("program", {}).get("bytes", 0)
+
+
+def test_a_trainers_bytes_are_the_kernels(launched, tmp_path):
+    for counted, sent, of_the_trainer in launched(2, counted_and_sent, tmp_path):
+        assert counted == pytest.approx(sent, rel=0.1)
+        assert of_the_trainer < 0.05 * counted
 
 
 @pytest.mark.slow

@@ -6,6 +6,9 @@ from the gradients before a pass adds to them, taken out of the buckets, and add
 M is what the loop has left of the earlier mean, after it has clipped, scaled or zeroed it. A loop may do that on one worker
 alone, and a worker in ``join()`` has no gradients. So the workers compare checksums, and where their copies differ, M is zero.
 The whole sum then travels, as under DDP alone. All of this stays on the device, and the host reads nothing.
+
+The comparison is a collective, and a pass that follows a step leaves it out. That is safe only if all workers step the model, so
+they compare in every pass until each has said that it does. A driver knows that from the start.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -13,6 +16,7 @@ from contextlib import ExitStack
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain.core.complex_pairs import gradient_as_reals
 from disttrain.core.gradient_hooks import before_each_gradient
@@ -42,6 +46,13 @@ class EarlierMeans:
         self._copies: dict[int, Tensor] | None = None  # None until the first pass after an exchange
         self._task = -1  # autograd's number of the last backward pass that was seen
         self._is_exchanging = False
+        self._exchanges = 0
+        self._all_step = False  # whether all workers are known to step the model
+
+    def follow(self, optimizer: Optimizer) -> None:
+        """Takes a driver's word that all workers step this ``optimizer`` after the same passes."""
+        self._waiting.expect_steps_of(optimizer)
+        self._all_step = True
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Adds those of the ``parameters`` that are new."""
@@ -80,7 +91,8 @@ class EarlierMeans:
         """
         self._before_a_gradient()  # this worker may have used no parameter
         copies = self._copies or {}
-        if is_in_join or self._waiting.among(self._parameters.values()):
+        is_in_doubt = self._exchanges > 0 and not self._all_step
+        if is_in_join or is_in_doubt or self._waiting.among(self._parameters.values()):
             if copies and factor is not None:
                 torch._foreach_div_(list(copies.values()), factor)
             self._zero_the_unequal(copies, lane)
@@ -88,14 +100,18 @@ class EarlierMeans:
             copies = {}
         self._copies = copies
         self._is_exchanging = True
+        self._exchanges += 1
         self._waiting.note_an_exchange()
 
     def _zero_the_unequal(self, copies: dict[int, Tensor], lane: Lane) -> None:
         device = next(iter(self._parameters.values())).device
         zero = torch.zeros((), dtype=torch.int64, device=device)  # also the checksum of a copy that is zero
-        checksums = torch.stack([_checksum(copies[key]) if key in copies else zero for key in self._parameters])
-        are_equal = (lane.gather(checksums[None])[0] == checksums).all(0)
-        _zero_unless_([copies.get(key) for key in self._parameters], are_equal)
+        steps_here = zero + self._waiting.have_an_optimizer(self._parameters.values())
+        row = torch.stack([*(_checksum(copies[key]) if key in copies else zero for key in self._parameters), steps_here])
+        rows = lane.gather(row[None])[0]
+        _zero_unless_([copies.get(key) for key in self._parameters], (rows == row).all(0)[:-1])
+        if not self._all_step and self._exchanges.bit_count() == 1:  # this reads a GPU, and so is ever more seldom
+            self._all_step = bool(rows[:, -1].all())
 
     def take_out(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> "TakenOut":
         """Subtracts the copies from the ``gradients`` of these ``parameters``, which are about to be exchanged."""

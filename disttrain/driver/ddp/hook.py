@@ -110,6 +110,7 @@ class DDPRoute(GradientRoute):
         DDP knows only the parameters that were trained when the module was wrapped. Any others would drift apart on the workers.
         """
         self._loop = loop
+        self._earlier.follow(loop.optimizer)
         self._known += loop.weights.ignored
         self.follow_new_parameters()
 
@@ -138,7 +139,7 @@ class DDPRoute(GradientRoute):
         return SimpleNamespace, (), {"reduce": None}
 
     # DDP requires the name `bucket`. State must not be keyed by its index: buckets are rebuilt after the first backward.
-    @uncompiled
+    @uncompiled  # type: ignore[untyped-decorator]
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
         if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
@@ -245,7 +246,7 @@ class DDPRoute(GradientRoute):
         """A static graph always skips the same buckets. With reentrant checkpointing, it has many ends of backward."""
         return self._skips_buckets and not (self._is_static and self.exchanges >= PASSES_TO_LASTING_BUCKETS)
 
-    @uncompiled
+    @uncompiled  # type: ignore[untyped-decorator]
     def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
         if self.exchanges == exchanges_before:
             self._end_the_pass()
@@ -290,7 +291,7 @@ class DDPRoute(GradientRoute):
             self._earlier.end_exchange()
             jobs.finish().as_torch_future().add_done_callback(partial(_copy_outcome, done))
 
-    @uncompiled
+    @uncompiled  # type: ignore[untyped-decorator]
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
         """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""

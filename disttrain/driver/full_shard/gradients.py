@@ -94,6 +94,8 @@ class ReduceScatter:
     def _after_a_partial_gradient(self, parameter: Tensor) -> None:
         """Runs on FSDP's stream for the results, and waits for the last of the group's."""
         if parameter is self._parameters[self._present[-1]].sharded:
+            if self._fsdp_group.device.type == "cuda" and not parameter.is_cuda:  # an older torch still copies it to the CPU
+                torch.cuda.current_stream().synchronize()
             self._discards.partial.note(self._parameters[name].sharded for name in self._present)
 
     def _note(self, reduction: Reduction, _: list[Tensor]) -> None:

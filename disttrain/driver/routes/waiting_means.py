@@ -14,7 +14,7 @@ from disttrain.driver.optimizers.steps import stepped_ids, watch_steps
 
 
 class WaitingMeans:
-    """Follows the steps of all optimizers until ``undo`` is closed. It never looks at a gradient, so all workers decide alike.
+    """Follows the steps of all optimizers until ``undo`` is closed. It never looks at a gradient.
 
     A parameter that is in no optimizer, as beside master weights, ceases to wait with any step.
     """
@@ -28,6 +28,14 @@ class WaitingMeans:
     def note_an_exchange(self) -> None:
         self._has_exchanged = True
         self._stepped = set()
+
+    def expect_steps_of(self, optimizer: Optimizer) -> None:
+        """Notes that only the ``optimizer`` ends the wait of its parameters, also before its first step."""
+        self._ever_stepped |= stepped_ids(optimizer)
+
+    def have_an_optimizer(self, parameters: Iterable[Tensor]) -> bool:
+        """Returns whether an optimizer is known to step any of the ``parameters`` in this process."""
+        return not self._ever_stepped.isdisjoint(map(id, parameters))
 
     def among(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Returns the ``parameters`` whose mean waits for a step. The loop may have discarded it."""
