@@ -1,5 +1,6 @@
 """Monkey-patching: replaces a method or attribute of another library's object, where that library offers no callback."""
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, update_wrapper
@@ -33,6 +34,12 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
         yield
     finally:
         setattr(owner, name, before)
+
+
+def untraced(hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Keeps torch.compile out of an optimizer's hook. Without its compiler, which torch's optimizers load, it loads none."""
+    compiler = sys.modules.get("torch._dynamo")
+    return hook if compiler is None else compiler.disable(hook)  # type: ignore[no-any-return]
 
 
 class UncopiedHook(partial[None]):

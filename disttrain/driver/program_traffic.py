@@ -36,9 +36,9 @@ from disttrain.worlds.traffic import (
 from disttrain.worlds.world import World
 
 COUNTS_ITSELF = ("disttrain.worlds.torch_world.", "disttrain.driver.inner_ddp.InnerDDP.broadcast")
-PASS_IT_ON = ("torch.", "disttrain.driver.collectives.", "typing_extensions.", "warnings.", "contextlib.")
-"""These make a collective only for their caller."""
-LIBRARIES = (*PASS_IT_ON, "deepspeed.", "disttrain.")
+COUNTS_ITS_GROUPS = ("disttrain.driver.sharded.", "disttrain.worlds.shards.")
+"""The code that counts its own collectives: all of them, or those over the groups in ``COUNTED``."""
+LIBRARIES = ("torch.", "deepspeed.", "disttrain.", "contextlib.", "typing_extensions.", "warnings.")
 """The source of a collective is the line that has called one of these packages."""
 PASSES = ("_call_impl", "backward", "closure")
 """Functions of a pass. Lightning runs them inside the optimizer's step, but their collectives are not the optimizer's."""
@@ -185,12 +185,12 @@ class ProgramTraffic:
 
     def count(self, operator: str, arguments: Mapping[str, Any], caller: FrameType | None) -> None:
         group = dist.ProcessGroup.unbox(arguments["process_group"])
-        if _is_counted_already(group, caller):
-            return
         ranks = list(dist.distributed_c10d._world.pg_group_ranks.get(group, ()))  # a group that was built by hand has none
+        if self.nearby.issuperset(ranks) or self.nearby.isdisjoint(ranks) or _is_counted_already(group, caller):
+            return
         argument, formula = OPERATORS[operator]
         tensors = _flattened(arguments[argument])
-        if self.nearby.issuperset(ranks) or self.nearby.isdisjoint(ranks) or not tensors or tensors[0].is_meta:
+        if not tensors or tensors[0].is_meta:
             return
         root = arguments.get("root_rank", 0)
         numbers = tuple(0 if rank in self.nearby else 1 for rank in ranks[root:] + ranks[:root])
@@ -262,8 +262,9 @@ def _functions_above(frame: FrameType | None) -> Iterator[tuple[str, FrameType]]
 
 
 def _is_counted_already(group: dist.ProcessGroup, caller: FrameType | None) -> bool:
-    function = next((name for name, _ in _functions_above(caller) if not name.startswith(PASS_IT_ON)), "")
-    return function.startswith("disttrain." if group in COUNTED else COUNTS_ITSELF)
+    """Looks at all callers, because a program may have wrapped torch's functions. Our collectives never call a program."""
+    ours = (*COUNTS_ITSELF, *COUNTS_ITS_GROUPS) if group in COUNTED else COUNTS_ITSELF
+    return any(name.startswith(ours) for name, _ in _functions_above(caller))
 
 
 def _source_of(caller: FrameType | None) -> CallSite:

@@ -23,14 +23,13 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
-from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
-from disttrain.core.wrapping import replaced
+from disttrain.core.wrapping import replaced, untraced
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.ddp.switches import Wrapper
 from disttrain.driver.model_state.buffers import RunningStatistics
@@ -189,8 +188,8 @@ class Stepping:
             self._undo.callback(followed.discard, member)
         if isinstance(optimizer, SeveralOptimizers):
             optimizer.register_hooks(self._undo, lambda: self.route.waits_for_the_step)
-        self._undo.callback(optimizer.register_step_pre_hook(uncompiled(self._before_step)).remove)
-        self._undo.callback(optimizer.register_step_post_hook(uncompiled(self._after_step)).remove)
+        self._undo.callback(optimizer.register_step_pre_hook(untraced(self._before_step)).remove)
+        self._undo.callback(optimizer.register_step_post_hook(untraced(self._after_step)).remove)
 
     def _watch_for_unseen_steps(self) -> None:
         world = self.strategy.world

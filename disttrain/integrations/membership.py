@@ -1,8 +1,8 @@
 """How a loop under ``attach`` takes part in its run: the operations of a handle that differ between kinds of runs."""
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch.distributed as dist
@@ -12,7 +12,7 @@ from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
 from disttrain.driver.gain import BaselineTraffic, advice_entries, gain_entries
-from disttrain.driver.program_traffic import CallSite, ProgramTraffic, ranks_nearby
+from disttrain.driver.program_traffic import ProgramTraffic, ranks_nearby
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -31,6 +31,10 @@ class Membership(ABC):
 
     def site_number(self) -> int:
         return 0
+
+    def counting(self) -> AbstractContextManager[None]:
+        """Context in which the program's own collectives count into the worker's traffic."""
+        return nullcontext()
 
     @abstractmethod
     def data_part(self) -> tuple[int, int]:
@@ -82,13 +86,15 @@ class FixedMembership(Membership):
             from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
 
             self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
-        self._sources = Counter[CallSite]()
+        self._program: ProgramTraffic | None = None
         if dist.is_initialized() and dist.get_world_size() > 1:
             world = account.world
             nearby = self._route.nearby
-            program = ProgramTraffic(world.traffic, nearby or ranks_nearby(world), 1 if nearby else world.shard_group.size)
-            self._attached.weights.undo.enter_context(program.counting())
-            self._sources = program.sources
+            self._program = ProgramTraffic(world.traffic, nearby or ranks_nearby(world), 1 if nearby else world.shard_group.size)
+        self._attached.weights.undo.enter_context(self.counting())
+
+    def counting(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._program is None else self._program.counting()
 
     def data_part(self) -> tuple[int, int]:
         return self._attached.weights.data_part
@@ -127,7 +133,8 @@ class FixedMembership(Membership):
             baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes).times(per_step)
         else:
             baseline = self._of_fsdp.times(1 / ratio)
-        sources = {source: round(size / ratio) for source, size in self._sources.items()}
+        of_this_start = {} if self._program is None else self._program.sources
+        sources = {source: round(size / ratio) for source, size in of_this_start.items()}
         gain = gain_entries(baseline, sources)
         if self._attached.strategy.averages_gradients:
             sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - sum(sources.values())

@@ -11,12 +11,12 @@ from itertools import count, islice
 from typing import Any
 
 from torch import Tensor
-from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
 from disttrain.core.consensus import is_averaged
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
+from disttrain.core.wrapping import untraced
 
 EACH_ONCE = "step each of the optimizers that attach() was given once in every step"
 PASS_BETWEEN_STEPS = (
@@ -61,8 +61,8 @@ class SeveralOptimizers(Optimizer):
         parameters = [p for group in self.param_groups for p in group["params"] if is_averaged(p)]
         after_each_gradient(parameters, self._after_gradient, undo)
         for member in self.members:
-            undo.callback(member.register_step_pre_hook(uncompiled(self._before_step)).remove)
-            undo.callback(member.register_step_post_hook(uncompiled(self._after_step)).remove)
+            undo.callback(member.register_step_pre_hook(untraced(self._before_step)).remove)
+            undo.callback(member.register_step_post_hook(untraced(self._after_step)).remove)
 
     def _after_gradient(self, parameter: Tensor) -> None:
         if self._stepped:

@@ -121,6 +121,7 @@ class HostedTraining(Training):
         self._lag_explained = False
         self.undo = ExitStack()
         self.undo.callback(self._detach)
+        self.undo.enter_context(self.membership.counting())  # the last evaluation comes after the merge
         self.skipping = Skipping(self.attached, self.trains)
         if self.world.size > 1 and site is None:  # the processes of a site skip steps together
             self.undo.enter_context(timing(self.world.traffic, self.skipping.note_collective))

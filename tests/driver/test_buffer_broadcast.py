@@ -46,7 +46,8 @@ def trained(name, how, first=0, more_steps=0, broadcast_buffers=True):
             train(model, optimizer, range(9 + more_steps * dist.get_rank()))
         if exchange:
             exchange.finish()
-    return flat(model), exchange and exchange.traffic.wire_bytes, [line for line in said if "buffer" in line]
+    of_torch = exchange and exchange.summary().get("program", {}).get("bytes", 0)  # join() ends by sending the whole model
+    return flat(model), exchange and exchange.traffic.wire_bytes - of_torch, [line for line in said if "buffer" in line]
 
 
 @pytest.mark.parametrize(

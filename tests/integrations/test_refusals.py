@@ -144,7 +144,7 @@ def test_lightnings_trainer_that_trains_already():
 
 def test_lightnings_module_makes_the_optimizer():
     model, each = lightning_trainer()
-    with pytest.raises(UserError, match=r"return the optimizer from configure_optimizers\(\)"):
+    with pytest.raises(UserError, match=r"return it from configure_optimizers\(\)"):
         disttrain.attach(each, torch.optim.SGD(model.parameters()))
 
 

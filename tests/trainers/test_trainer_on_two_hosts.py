@@ -215,10 +215,11 @@ def test_bytes_and_waiting_are_in_the_trainers_logs_for_every_callback(pair):
 
 def test_every_host_gets_closing_lines(pair):
     for each in outcome(pair, same_base):
-        *_, sent, between, waited, report = (line for line in each["said"].splitlines() if not line.startswith("worker "))
+        *_, sent, between, others, waited, report = (line for line in each["said"].splitlines() if not line.startswith("worker "))
         assert sent.startswith("sent per worker")
         assert between.startswith("between hosts")
         assert "less than torch DDP's" in between
+        assert others.startswith("the program"), "evaluations gather logits"
         assert "of the time for the network" in waited
         assert report.endswith(f"disttrain report {each['folder']}")
 

@@ -8,7 +8,8 @@ alone, and a worker in ``join()`` has no gradients. So the workers compare check
 The whole sum then travels, as under DDP alone. All of this stays on the device, and the host reads nothing.
 
 The comparison is a collective, and a pass that follows a step leaves it out. That is safe only if all workers step the model, so
-they compare in every pass until each has said that it does. A driver knows that from the start.
+they ask each other in every pass, on the CPU, until each has said that it does.
+A driver knows that from the start.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -21,7 +22,7 @@ from torch.optim import Optimizer
 from disttrain.core.complex_pairs import gradient_as_reals
 from disttrain.core.gradient_hooks import before_each_gradient
 from disttrain.driver.routes.waiting_means import WaitingMeans
-from disttrain.worlds.world import Lane
+from disttrain.worlds.world import CPU, World
 
 WORD_BYTES = 8
 LEAST_REMAINDER = 0.5
@@ -46,7 +47,7 @@ class EarlierMeans:
         self._copies: dict[int, Tensor] | None = None  # None until the first pass after an exchange
         self._task = -1  # autograd's number of the last backward pass that was seen
         self._is_exchanging = False
-        self._exchanges = 0
+        self._has_exchanged = False
         self._all_step = False  # whether all workers are known to step the model
 
     def follow(self, optimizer: Optimizer) -> None:
@@ -82,36 +83,42 @@ class EarlierMeans:
             _zero_unless_(list(copies.values()), now > LEAST_REMAINDER * before)  # a NaN fails that too
 
     @torch.no_grad()
-    def begin_exchange(self, lane: Lane, factor: Tensor | None, is_in_join: bool) -> None:
+    def begin_exchange(self, world: World, factor: Tensor | None, is_in_join: bool) -> None:
         """Runs before a pass's first bucket. If no step has followed the last exchange, this is a collective.
 
         Args:
+            world: the workers that average. Its group is connected already, and a lane's would cost a GPU more memory.
             factor: this worker's own factor in its gradients, by which the buckets are divided; None if all have the same.
             is_in_join: whether some workers may have ended. They cannot tell when the others step, so every pass compares.
         """
         self._before_a_gradient()  # this worker may have used no parameter
         copies = self._copies or {}
-        is_in_doubt = self._exchanges > 0 and not self._all_step
-        if is_in_join or is_in_doubt or self._waiting.among(self._parameters.values()):
+        if is_in_join or self._does_any_accumulate(world):
             if copies and factor is not None:
                 torch._foreach_div_(list(copies.values()), factor)
-            self._zero_the_unequal(copies, lane)
+            self._zero_the_unequal(copies, world)
         else:
             copies = {}
         self._copies = copies
         self._is_exchanging = True
-        self._exchanges += 1
+        self._has_exchanged = True
         self._waiting.note_an_exchange()
 
-    def _zero_the_unequal(self, copies: dict[int, Tensor], lane: Lane) -> None:
+    def _does_any_accumulate(self, world: World) -> bool:
+        parameters = self._parameters.values()
+        accumulates = bool(self._waiting.among(parameters))
+        if self._all_step or not self._has_exchanged:
+            return accumulates
+        rows = world.gather(torch.tensor([[accumulates, self._waiting.have_an_optimizer(parameters)]], device=CPU))[0]
+        self._all_step = bool(rows[:, 1].all())
+        return bool(rows[:, 0].any())
+
+    def _zero_the_unequal(self, copies: dict[int, Tensor], world: World) -> None:
         device = next(iter(self._parameters.values())).device
         zero = torch.zeros((), dtype=torch.int64, device=device)  # also the checksum of a copy that is zero
-        steps_here = zero + self._waiting.have_an_optimizer(self._parameters.values())
-        row = torch.stack([*(_checksum(copies[key]) if key in copies else zero for key in self._parameters), steps_here])
-        rows = lane.gather(row[None])[0]
-        _zero_unless_([copies.get(key) for key in self._parameters], (rows == row).all(0)[:-1])
-        if not self._all_step and self._exchanges.bit_count() == 1:  # this reads a GPU, and so is ever more seldom
-            self._all_step = bool(rows[:, -1].all())
+        checksums = torch.stack([_checksum(copies[key]) if key in copies else zero for key in self._parameters])
+        are_equal = (world.gather(checksums[None])[0] == checksums).all(0)
+        _zero_unless_([copies.get(key) for key in self._parameters], are_equal)
 
     def take_out(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> "TakenOut":
         """Subtracts the copies from the ``gradients`` of these ``parameters``, which are about to be exchanged."""

@@ -19,7 +19,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd import Variable
-from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
@@ -138,8 +137,9 @@ class DDPRoute(GradientRoute):
         """Lets a DDP module be copied and pickled: torch gives the copy no hook, and only wants to remember one."""
         return SimpleNamespace, (), {"reduce": None}
 
+    # Unlike torch.compiler.disable, this decorator imports the compiler only when it is first called.
     # DDP requires the name `bucket`. State must not be keyed by its index: buckets are rebuilt after the first backward.
-    @uncompiled  # type: ignore[untyped-decorator]
+    @torch._disable_dynamo
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
         if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
@@ -172,7 +172,7 @@ class DDPRoute(GradientRoute):
             if not self._pass.jobs.has_any([self._params.get(id(parameter)) for parameter in parameters]):
                 return
             self._earlier.end_exchange()  # a gradient comes twice, so an earlier pass has failed
-        self._earlier.begin_exchange(lane, factor, self._inner.is_in_join)
+        self._earlier.begin_exchange(self._averaging_world, factor, self._inner.is_in_join)
         self._pass = _OpenPass(GradientJobs(self._strategy, lane), _new_future(parameters[0].device))
 
     def _start_timing(self, is_last_bucket: bool) -> None:
@@ -246,7 +246,7 @@ class DDPRoute(GradientRoute):
         """A static graph always skips the same buckets. With reentrant checkpointing, it has many ends of backward."""
         return self._skips_buckets and not (self._is_static and self.exchanges >= PASSES_TO_LASTING_BUCKETS)
 
-    @uncompiled  # type: ignore[untyped-decorator]
+    @torch._disable_dynamo
     def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
         if self.exchanges == exchanges_before:
             self._end_the_pass()
@@ -291,7 +291,7 @@ class DDPRoute(GradientRoute):
             self._earlier.end_exchange()
             jobs.finish().as_torch_future().add_done_callback(partial(_copy_outcome, done))
 
-    @uncompiled  # type: ignore[untyped-decorator]
+    @torch._disable_dynamo
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
         """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""
