@@ -449,6 +449,9 @@ with open("gone", "w"):
     assert not os.path.exists("gone")
 with open("out/large.log", "a+") as log:
     log.write("more")
+longer = np.memmap("out/last.pt", np.uint8, "r+", shape=100)
+longer[-1] = 7
+assert bytes(longer[:5]) == b"older"
 print("all done")
 """
 

@@ -5,6 +5,7 @@ That Python may lack disttrain, and be an old one. So the command's ``sitecustom
 imports only the standard library.
 """
 
+import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -135,6 +136,15 @@ def map_array(original: "Callable[..., Any]", *args: Any, **kwargs: Any) -> Any:
     except PermissionError as error:
         if error.filename is not None:  # opening has failed, and not mapping
             raise
+    except OSError as error:  # it has tried to lengthen the file, so it gets a copy
+        import shutil  # these would slow the start of every process
+        import tempfile
+
+        if error.errno != errno.EBADF or not isinstance(args[1], (str, os.PathLike)):
+            raise
+        with open(args[1], "rb") as file, tempfile.TemporaryFile() as copy:
+            shutil.copyfileobj(file, copy)
+            return original(args[0], copy, *args[2:], **kwargs)
     named = dict(zip(("dtype", "mode", "offset", "shape", "order"), args[2:]), **kwargs)  # noqa: B905
     return original(*args[:2], **{**named, "mode": "c"})
 
