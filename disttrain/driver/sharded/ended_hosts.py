@@ -14,7 +14,7 @@ from disttrain.worlds.world import Lane
 
 
 class Next(IntEnum):
-    """What a host does next. If hosts differ, all follow the last in this list."""
+    """The next move of a host. If hosts differ, all follow the last in this list."""
 
     AS_THE_OTHERS = 0
     STEP = 1
