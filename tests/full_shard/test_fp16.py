@@ -14,7 +14,7 @@ LARGE = 30_000.0
 
 
 def mean_gradient(world, settings, entry, passes):
-    policy = MixedPrecisionPolicy(torch.float16)
+    policy = MixedPrecisionPolicy(torch.float16, reduce_dtype=torch.float16)
     model = fully_shard(torch.nn.Linear(64, 64, bias=False), mesh=mesh_of(world.size), mp_policy=policy)
     if settings is not None:
         disttrain.attach(model, torch.optim.SGD(model.parameters()), **settings)
