@@ -18,6 +18,7 @@ from weakref import proxy
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
@@ -139,7 +140,7 @@ class DDPRoute(GradientRoute):
 
     # Unlike torch.compiler.disable, this decorator imports the compiler only when it is first called.
     # DDP requires the name `bucket`. State must not be keyed by its index: buckets are rebuilt after the first backward.
-    @torch._disable_dynamo
+    @_disable_dynamo
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
         if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
@@ -246,7 +247,7 @@ class DDPRoute(GradientRoute):
         """A static graph always skips the same buckets. With reentrant checkpointing, it has many ends of backward."""
         return self._skips_buckets and not (self._is_static and self.exchanges >= PASSES_TO_LASTING_BUCKETS)
 
-    @torch._disable_dynamo
+    @_disable_dynamo
     def _end_without_the_last_bucket(self, exchanges_before: int) -> None:
         if self.exchanges == exchanges_before:
             self._end_the_pass()
@@ -291,7 +292,7 @@ class DDPRoute(GradientRoute):
             self._earlier.end_exchange()
             jobs.finish().as_torch_future().add_done_callback(partial(_copy_outcome, done))
 
-    @torch._disable_dynamo
+    @_disable_dynamo
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
         """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""
