@@ -1,7 +1,7 @@
 """Someone's own module and loop, trained by disttrain: what a script needs is marked by the comments.
 
 python configs/your_own_script.py                                           one process
-torchrun --nproc-per-node 2 configs/your_own_script.py strategy.name=local  two, and another strategy
+torchrun --nproc-per-node 2 --master-port 29400 configs/your_own_script.py strategy.name=local  two, and another strategy
 """
 
 import sys

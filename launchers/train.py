@@ -1,4 +1,4 @@
-"""torchrun's target: torchrun --nproc-per-node 2 launchers/train.py CONFIG [a.b=c ...]."""
+"""torchrun's target: torchrun --nproc-per-node 2 --master-port 29400 launchers/train.py CONFIG [a.b=c ...]."""
 
 from disttrain.launch.worker import main
 

@@ -30,7 +30,9 @@ TEMPLATES = {
     "quickstart": StarterTemplate("configs/quickstart.yaml", "disttrain train quickstart.yaml --workers 2"),
     "finetune": StarterTemplate("finetune.yaml", "disttrain train finetune.yaml --workers 2", ("conversations.jsonl.gz",)),
     "preference": StarterTemplate("preference.yaml", "disttrain train preference.yaml --workers 2", ("pairs.jsonl.gz",)),
-    "trainer": StarterTemplate("trainer.py", "torchrun --nproc-per-node 2 trainer.py", ("conversations.jsonl.gz",)),
+    "trainer": StarterTemplate(
+        "trainer.py", "torchrun --nproc-per-node 2 --master-port 29400 trainer.py", ("conversations.jsonl.gz",)
+    ),
     "federated": StarterTemplate("study.yaml", "disttrain federated study.yaml", SITE_FILES),
     "configs": StarterTemplate("configs", "disttrain train configs/quickstart.yaml --workers 2 strategy.name=quantized"),
     "launchers": StarterTemplate("launchers", "edit the file for your cluster; its first lines say how to start it"),

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from disttrain.tools.attaching.users_command import resolved
 from tests.launch.launchers import ROOT
 from tests.waiting import wait_until
 
@@ -69,3 +70,14 @@ print(os.read({reading}, 9), os.isatty(0), input(), signal.getsignal(signal.SIGH
         assert process.communicate(timeout=20)[0] == "b'lr: 3' True typed SIG_IGN set()\n"
     for each in (reading, writing, terminal, its_end):
         os.close(each)
+
+
+@pytest.mark.parametrize(
+    ("options", "port"),
+    [("", "free"), ("--nnodes 1", "free"), ("--master-port 7", 7), ("--nnodes 2", "default"), ("--nnodes=1:4", "default")],
+)
+def test_torchrun_on_one_host_gets_a_port_so_that_it_takes_no_rendezvous_that_unpickles(options, port):
+    from torch.distributed.run import parse_args
+
+    given = parse_args(resolved(["torchrun", *options.split(), "train.py"], "")[1:]).master_port
+    assert ("default" if given in (None, 29500) else "free" if given > 1024 else given) == port

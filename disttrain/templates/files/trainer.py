@@ -1,4 +1,6 @@
-"""Fine-tunes a pretrained model with TRL and LoRA over a slow network:  torchrun --nproc-per-node 2 trainer.py
+"""Fine-tunes a pretrained model with TRL and LoRA over a slow network.
+
+    torchrun --nproc-per-node 2 --master-port 29400 trainer.py
 
 The calls of disttrain.prepare_gloo and disttrain.attach are all that differs from a plain TRL script.
 """

@@ -1,8 +1,10 @@
 """Finds the user's command among the arguments, and runs it as a shell would: with the same descriptors, terminal and signals."""
 
 import os
+import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -47,7 +49,19 @@ def resolved(command: Sequence[str], example: str) -> list[str]:
         return [sys.executable, *command]
     if (program := shutil.which(first) or shutil.which(first, path=os.path.dirname(sys.executable))) is None:
         raise UserError(f"{first} is neither a program that can be run nor a .py file: give the whole command, as in {example}")
-    return [program, *command[1:]]
+    return [program, *_port_for_torchrun(command), *command[1:]]
+
+
+def _port_for_torchrun(command: Sequence[str]) -> list[str]:
+    """Returns an option with a free port for a torchrun on one host. A port that the command names comes later, and holds.
+
+    Without a port, torch 2.13 takes the rendezvous c10d, which listens on all interfaces and unpickles what anybody sends.
+    """
+    may_span_hosts = re.search(r" --nn\w*[ =](?!1 )", " ".join(command)) or os.environ.get("PET_NNODES", "1") != "1"
+    if os.path.basename(command[0]) != "torchrun" or may_span_hosts or "PET_MASTER_PORT" in os.environ:
+        return []
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return [f"--master-port={probe.getsockname()[1]}"]
 
 
 def start(command: Sequence[str], environment: Mapping[str, str], stdout: int | None = None) -> subprocess.Popen[bytes]:
