@@ -95,7 +95,7 @@ def attach(
         join: the join line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the
             run if nobody has. It needs ``steps``, and no process group. End the loop once ``exchange.should_stop`` is true.
         scheduler: with ``join``, the scheduler that the loop steps after every step, or a list of them. It is advanced over the
-            steps that the run makes without this site.
+            steps that the run makes without this site. An optimizer with a scheduler needs it; ``[]`` advances none.
         pace: ``"skip"`` lets workers that are persistently slower skip steps, whose batches are then not trained on. ``"auto"``
             does so only with ``join``, and ``"equal"`` never. To set it by hand, give the workers' counts, such as ``[3, 1]``, or
             an earlier run's ``summary()["pace"]``. Under torchrun, a loop of your own must ask ``exchange.trains()``.

@@ -3,10 +3,11 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
 
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.log import logger
+from disttrain.elastic_runs.sites.shuffling import reseed_samplers
 from disttrain.elastic_runs.sites.site import AttachedSite
 from disttrain.hub.site_names import check_name
 from disttrain.integrations.handle import Handle, Training
@@ -19,6 +20,8 @@ from disttrain.strategies import OneByteConfig, StrategyConfig
 def attach_as_site(model: nn.Module, optimizer: Any, request: Request, scheduler: Any, privacy: Privacy | None) -> Handle:
     """Makes a user's loop one site of the run that ``request`` names."""
     assert request.line is not None
+    if scheduler is None:
+        _refuse_a_scheduler(optimizer)
     site = AttachedSite(request.line, request.site_name)
     account = site.begin(model, optimizer, request)
     if privacy is not None:
@@ -26,14 +29,24 @@ def attach_as_site(model: nn.Module, optimizer: Any, request: Request, scheduler
         site.member.status.sends_metrics = False
     if scheduler is not None:
         site.schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
-    elif "initial_lr" in account.attached.optimizer.param_groups[0]:
-        logger.warning("the optimizer has a scheduler, which falls behind when the run is ahead: pass it, as scheduler=...")
+    else:
+        site.before_first_step = lambda: _refuse_a_scheduler(optimizer)  # it may be built after attach()
     site.reseed()
     if site.is_newcomer:
+        reseed_samplers(site.worker, dist.get_world_size() if dist.is_initialized() else 1)
         site.start()
     if privacy is not None:
         privacy.begin((request.steps or 0) - account.step)
     return Handle(Training(account, SiteMembership(site, privacy)))
+
+
+def _refuse_a_scheduler(optimizer: Any) -> None:
+    """Raises a UserError if a scheduler has marked the optimizer, or one of a list."""
+    optimizers = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+    if any("initial_lr" in group for each in optimizers for group in getattr(each, "param_groups", ())):
+        raise UserError("the optimizer has a scheduler, which would fall behind whenever the run makes steps without this site: "
+                        "build it before attach(), and pass it as scheduler=... If the loop does not step it after every step, "
+                        "pass scheduler=[], and let it follow exchange.step")  # fmt: skip
 
 
 def check_for_sites(config: StrategyConfig, site_name: str | None = None) -> None:

@@ -71,6 +71,7 @@ class AttachedSite:
         cut_off: the reason why this site has lost the run for good; empty if it has not.
         schedulers: are advanced by every step that the run has made without this site.
         steps_each: the interval in steps of each scheduler that the loop does not call in every step, by the scheduler's index.
+        before_first_step: a check that may raise a UserError, upon which the site leaves the run.
         stays_after_end: whether the site stays connected after the last step until it is closed, to choose the best checkpoint.
         has_a_part: whether the script has asked which part of the data is its own, and so divides the data itself.
     """
@@ -86,10 +87,11 @@ class AttachedSite:
         self.cut_off = ""
         self.schedulers: Sequence[Any] = ()
         self.steps_each: dict[int, int] = {}  # by the scheduler's index
+        self.before_first_step: Callable[[], None] = lambda: None
         self._recoveries = 0
         self._has_started = self._has_stepped = self._has_warned = self._has_left = False
         self._result: Tensor | None = None
-        self._jump = 0
+        self._jump = self._missed_steps = 0
         self._trains: bool | None = None  # the answer for the next step, once the loop has asked
         self._averages: list[nn.Module] = []
         self._hooks: list[Any] = []
@@ -272,6 +274,9 @@ class AttachedSite:
         if self._trains is False:  # only the leader's driver knows that this step is skipped
             self.attached.optimizer.zero_grad(set_to_none=True)
         self._trains = None
+        if not self._has_stepped:
+            with self._leaving_on_user_error():
+                self.before_first_step()
         self._has_stepped = True
         if not self._has_started:
             self.start()
@@ -352,9 +357,11 @@ class AttachedSite:
     def _jump_to(self, own_step: int, step: int) -> None:
         """Advances the schedulers from the loop's ``own_step`` to the run's ``step``, and notes the jump for a Trainer."""
         self._jump += step - own_step
+        missed_before = self._missed_steps
+        self._missed_steps += max(0, step - own_step)
         for place, scheduler in enumerate(self.schedulers if step != own_step else ()):
             each = self.steps_each.get(place, 1)
-            advance(scheduler, step // each - own_step // each)
+            advance(scheduler, self._missed_steps // each - missed_before // each)  # the loop counts its own steps
 
     def take_jump(self) -> int:
         """Returns how many steps the run has made without this site since the last call."""

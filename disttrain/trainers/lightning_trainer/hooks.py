@@ -3,6 +3,7 @@
 A checkpoint has the model that all workers share, and so the one that was validated. Each worker writes a file beside it.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import replace
@@ -25,6 +26,7 @@ from disttrain.integrations.attach import begin
 from disttrain.integrations.beginning import connect
 from disttrain.integrations.handle import Handle
 from disttrain.integrations.request import Request
+from disttrain.recording.run_folder import RunFolder
 from disttrain.trainers import worker_files
 from disttrain.trainers.hosted import HostedTraining, as_begun, enter_as_site, membership_of
 from disttrain.trainers.lightning_trainer.averages import Averages
@@ -154,9 +156,10 @@ class LightningHooks:
             training.open_records(Path(output), request.strategy, {"model": {"name": type(pl_module).__name__}})
         if self._site is not None:
             self._sites_validation = LightningValidation(self._package, trainer, training, self._site)
-            by_steps = [each for each in trainer.lr_scheduler_configs if each.interval == "step"]
-            self._site.schedulers = [each.scheduler for each in by_steps]
-            self._site.steps_each = {place: each.frequency for place, each in enumerate(by_steps)}
+            _hand_over_schedulers(self._site, trainer)
+            for folder in (getattr(each, "dirpath", None) for each in trainer.checkpoint_callbacks if training.world.is_private):
+                if folder and "://" not in str(folder):
+                    RunFolder(Path(folder)).make_private()
             self._site.start(step_of(trainer))
             _follow_the_run(self._site, trainer)
 
@@ -324,6 +327,16 @@ def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
     exchange._is_one_process = trainer.world_size == 1
     trainer.callbacks.append(exchange)
     return exchange.handle
+
+
+def _hand_over_schedulers(site: "AttachedSite", trainer: Any) -> None:
+    """Lets the site advance the trainer's schedulers. One that steps by epochs has to wait if their length is unknown."""
+    steps = {"step": 1}
+    if 0 < trainer.num_training_batches < math.inf:
+        steps["epoch"] = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+    known = [each for each in trainer.lr_scheduler_configs if each.interval in steps]
+    site.schedulers = [each.scheduler for each in known]
+    site.steps_each = {place: each.frequency * steps[each.interval] for place, each in enumerate(known)}
 
 
 def _follow_the_run(site: "AttachedSite", trainer: Any) -> None:

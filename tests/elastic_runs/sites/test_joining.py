@@ -112,7 +112,7 @@ def test_two_trl_trainers_share_schedule_end_and_adapter_but_not_their_batches(l
     assert (tmp_path / "1" / f"checkpoint-{STEPS}" / "adapter_model.safetensors").exists()
 
 
-def with_lightning(folder, line):
+def with_lightning(folder, line, interval, steps_each):
     import lightning
 
     number = as_a_site()
@@ -123,26 +123,28 @@ def with_lightning(folder, line):
             self.network = network(seed=number)
 
         def training_step(self, batch, _):
-            assert self.lr_schedulers().last_epoch == self.global_step
+            behind = self.global_step // steps_each - self.lr_schedulers().last_epoch
+            assert 0 <= behind <= (interval == "epoch"), "a site's epochs end at steps of its own"
             pace(folder, self.global_step, exchange.attached.strategy.world)
             return loss_of(self.network, batch)
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
-            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "interval": "step"}]
+            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "interval": interval}]
 
     silent = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-    trainer = lightning.Trainer(default_root_dir=folder / str(number), accelerator="cpu", max_epochs=2, **silent)
+    trainer = lightning.Trainer(default_root_dir=folder / str(number), accelerator="cpu", max_epochs=STEPS // 8, **silent)
     exchange, module = disttrain.attach(trainer, strategy="thin_link", join=line), Module()
     if number:
         wait_for_the_first(folder)
-    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(STEPS * 4, 8), batch_size=8, shuffle=True))
+    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(64, 8), batch_size=8, shuffle=True))
     return digest(module), trainer.global_step
 
 
 @pytest.mark.slow
-def test_two_lightning_trainers_end_together(launched, tmp_path, line):
-    first, second = launched(2, with_lightning, tmp_path, line, timeout=400)
+@pytest.mark.parametrize(("interval", "steps_each"), [("step", 1), ("epoch", 8)])
+def test_two_lightning_trainers_end_together(launched, tmp_path, line, interval, steps_each):
+    first, second = launched(2, with_lightning, tmp_path, line, interval, steps_each, timeout=400)
     assert first == second == (first[0], STEPS)
 
 

@@ -118,11 +118,42 @@ def test_a_stream_is_named_unless_the_script_divides_it(caplog, has_a_part):
     assert ("divide the data by exchange.part" in caplog.text) != has_a_part
 
 
+def test_plain_loops_with_the_same_seeds_shuffle_differently_and_other_orders_stay(line):
+    def loaders():
+        samplers = [DistributedSampler(range(200), 1, 0), DistributedSampler(range(200), 2, 0), None]
+        own_generator = DataLoader(range(200), 4, shuffle=True, generator=torch.Generator().manual_seed(0))
+        return [own_generator, *(DataLoader(range(200), 4, sampler=each) for each in samplers)]
+
+    existing = loaders()
+    together(line, {}, {})
+    orders = [[torch.cat(list(each)).tolist() for each in group] for group in (existing, loaders())]
+    assert [one == other for one, other in zip(*orders, strict=True)] == [False, False, True, True]
+    assert sorted(orders[0][0]) == sorted(orders[0][1]) == list(range(200))
+
+
 # --- schedulers --------------------------------------------------------------------------------------------------------------
 
 
 def sgd():
     return torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
+
+
+def scheduled(model):
+    return StepLR(torch.optim.SGD(model.parameters(), lr=0.01), 1).optimizer
+
+
+def test_a_scheduler_that_would_fall_behind_is_refused_before_the_line_is_used(line):
+    with pytest.raises(UserError, match="pass it as scheduler="):
+        Site(line, "north", optimizer=scheduled)
+    site = Site(line, "north", optimizer=scheduled, steps=8, scheduler=[]).train()
+    assert (site.error, site.exchange.site, site.step) == (None, 0, 8)
+
+
+def test_a_scheduler_that_is_built_after_attach_is_refused_in_the_first_step(line):
+    site = Site(line, "north")
+    StepLR(site.optimizer, 1)
+    with pytest.raises(UserError, match=r"build it before attach\(\)"):
+        site.make_step()
 
 
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
