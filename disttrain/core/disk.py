@@ -1,8 +1,10 @@
-"""Atomic, durable writes of files, and hashes of files."""
+"""Atomic, durable writes of files, hashes of files, and folders that only their owner can enter."""
 
+import errno
 import glob
 import hashlib
 import os
+import stat
 from pathlib import Path
 
 
@@ -27,6 +29,16 @@ def remove_temporary_files(path: Path) -> None:
     """Removes the temporary files that killed calls of :func:`write_atomically` have left. Nobody may be writing ``path`` now."""
     for temporary in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}"):
         temporary.unlink(missing_ok=True)
+
+
+def make_private_folder(path: Path) -> None:
+    """Creates a folder that only its owner can enter, or takes all rights to an existing one from group and others."""
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & stat.S_ISVTX:  # root could close /tmp
+        raise PermissionError(errno.EPERM, "all users share it", str(path))
+    if mode & 0o077:
+        path.chmod(mode & ~0o077)
 
 
 def sha256_of_file(path: Path) -> str:

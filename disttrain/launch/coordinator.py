@@ -10,7 +10,7 @@ from functools import partial
 import psutil
 from pydantic import ValidationError
 
-from disttrain.core.disk import write_atomically
+from disttrain.core.disk import make_private_folder, write_atomically
 from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
@@ -93,7 +93,7 @@ def _keep_the_result(run_state: RunState) -> None:
         return
     site, path = run_state.label(found[0]), RunFolder(unused_directory("private")).weights
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_private_folder(path.parent)
         write_atomically(path, found[1])
     except OSError as error:
         logger.error(f"the model of {site} cannot be written to {path} ({error.strerror}): ask a site for its weights")

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from disttrain.core.disk import write_atomically as write_atomically
+from disttrain.core.disk import make_private_folder, write_atomically as write_atomically
 from disttrain.core.errors import UserError
 
 
@@ -123,6 +123,14 @@ class RunFolder:
                 report.unlink(missing_ok=True)
         except OSError as error:
             raise UserError(f"run.directory={self.path} cannot be used: {error.strerror}; name another directory") from None
+
+    def make_private(self) -> None:
+        """Closes the folder to all other users of this host. A private run calls it before it writes weights or metrics."""
+        try:
+            make_private_folder(self.path)
+        except OSError as error:
+            raise UserError(f"a private run's folder must be yours alone, and {self.path} cannot be closed to others "
+                            f"({error.strerror}): name a new folder, which may be inside it") from None  # fmt: skip
 
     def holds_checkpoints(self) -> bool:
         return any(not path.suffix for path in self.checkpoints.glob("step_*"))  # unfinished ones end in .partial-…

@@ -286,6 +286,8 @@ class HostedTraining(Training):
     def open_records(self, output: Path, strategy: StrategyConfig, settings: dict[str, Any]) -> None:
         """Makes this worker write its metrics into a trainer's ``output`` folder. The report shows ``settings``."""
         self._output, folder = output, RunFolder(output / TRAINERS_RECORDS)
+        if self.world.is_private:  # the Trainer's checkpoints and logs are there too
+            RunFolder(output).make_private()
         self._recorder = trainers_recorder(folder, {"strategy": strategy.model_dump(mode="json")} | settings, self.step)
         if self.site is not None and self.site.member is not None:
             self.site.member.write_rounds_to(folder)

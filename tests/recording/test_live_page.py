@@ -61,9 +61,9 @@ def reaches(watch, state):
     return wait_until(lambda: (view := watch.view()).state == state and view, 20)
 
 
-def get(server, path, host="localhost:9000"):
+def get(server, path, host="localhost:9000", token=None):
     with closing(HTTPConnection(*server.server_address, timeout=60)) as connection:
-        connection.request("GET", path, headers={"Host": host})
+        connection.request("GET", (f"/{server.token}" if token is None else token) + path, headers={"Host": host})
         answer = connection.getresponse()
         return answer.status, answer.headers, answer.read().decode()
 
@@ -84,6 +84,12 @@ def test_the_page_follows_a_run_and_shows_neither_markup_nor_secrets(tmp_path):
             assert "default-src 'none'" in get(server, "/")[1]["Content-Security-Policy"]
             for host in ("rebound.example", "127.0.0.1.rebound.example:80", "localhost@rebound.example", ""):
                 assert get(server, "/news", host)[0] == 403
+            refused = [
+                get(server, path, token=token) for path in texts for token in ("", "/", f"/{server.token[:-1]}", "/%C3%A4")
+            ]
+            refused.append(get(server, "/", "rebound.example"))
+            assert {(status, server.token in text) for status, _, text in refused} == {(403, False)}
+            assert server.url.endswith(f"/{server.token}/")
             assert get(server, "/../page.py")[0] == 404
             assert server.server_address[0] == "127.0.0.1"
             with pytest.raises(UserError, match="give another --port"):
@@ -97,7 +103,7 @@ def test_the_page_follows_a_run_and_shows_neither_markup_nor_secrets(tmp_path):
     assert not [place for place, html in parts.items() if "<img" in html]
     assert all("&lt;img" in parts[place] for place in ("summary", "sites", "parts"))
     assert 'id="loss-site-3"' in parts["curves"]
-    assert not re.search(r'(src|href)="(?![#/]|data:)', texts["/"] + "".join(parts.values()))
+    assert not re.search(r'(src|href)="(?!#|page.js|status.json|data:)', texts["/"] + "".join(parts.values()))
     assert json.loads(texts["/status.json"])["sites"][3]["state"] == "gone"
 
 
@@ -180,7 +186,7 @@ def test_a_browser_shows_a_lost_site_within_seconds(elastic, tmp_path):
     run.wait_until(lambda: run.run_state.newest.step > 30)
     command = Launched([sys.executable, "-m", "disttrain", "status", "env:LINE", "--web"], {"LINE": run.line.text()})
     try:
-        url = re.search(r"http://127\.0\.0\.1:\d+/", command.process.stdout.readline())[0]
+        url = re.search(r"http://127\.0\.0\.1:\d+/\w+/", command.process.stdout.readline())[0]
         with chromium() as browser:
 
             def shows(*states, within):

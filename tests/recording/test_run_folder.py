@@ -91,3 +91,15 @@ def test_hosts_that_share_a_folder_may_claim_it_at_once(tmp_path):
     with ThreadPoolExecutor(4) as hosts:
         list(hosts.map(RunFolder(tmp_path).claim, [True] * 200))
     assert [each.name for each in tmp_path.iterdir()] == ["logs"]
+
+
+def test_a_private_folder_is_closed_to_others_unless_all_users_share_it(tmp_path):
+    older, shared = tmp_path / "older", tmp_path / "shared"
+    for path, mode in ((older, 0o775), (shared, 0o1777)):
+        path.mkdir()
+        path.chmod(mode)
+    for path in (older, shared / "new"):
+        RunFolder(path).make_private()
+    with pytest.raises(UserError, match="name a new folder"):
+        RunFolder(shared).make_private()
+    assert [path.stat().st_mode & 0o7777 for path in (older, shared / "new", shared)] == [0o700, 0o700, 0o1777]

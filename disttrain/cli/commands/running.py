@@ -141,7 +141,7 @@ def status(
     from disttrain.hub.store.joining import JoinLine, open_store
 
     if web and json:
-        raise UserError("--web and --json exclude each other: drop one; the page has the same JSON at /status.json")
+        raise UserError("--web and --json exclude each other: drop one; the page has the same JSON in status.json")
     if port is not None and not web:
         raise UserError("--port is the port of the live page: add --web")
     run = JoinLine.parse(line)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.config import RunConfig
-from disttrain.core.disk import write_atomically
+from disttrain.core.disk import make_private_folder, write_atomically
 from disttrain.core.errors import UserError
 from disttrain.core.versions import FEDERATED_STATE
 from disttrain.hub.site_names import FOLDER, NameLock
@@ -35,6 +35,7 @@ def earlier(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFol
 
 def new(config: RunConfig, name: str, identity: Mapping[str, Any]) -> RunFolder:
     folder = RunFolder(Path(config.run.directory or unused_directory(name)))
+    folder.make_private()
     folder.claim(resume=False)
     _write_identity(folder, identity)
     return folder
@@ -54,7 +55,8 @@ def _write_identity(folder: RunFolder, identity: Mapping[str, Any]) -> None:
 
 @contextmanager
 def locked(folder: RunFolder) -> Iterator[None]:
-    """Holds a file lock on the run folder, so that no second process uses it."""
+    """Closes the run folder to other users, and holds a file lock on it, so that no second process uses it."""
+    folder.make_private()
     try:
         claim = NameLock("", folder.checkpoints / "lock")
     except TimeoutError:
@@ -72,7 +74,7 @@ def _owner_line_path(run: object) -> Path:
 def save_owner_line(line: OwnerLine) -> None:
     path = _owner_line_path(line.run)
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_private_folder(path.parent)
         Path(FOLDER, ".gitignore").write_text("*\n")
         write_atomically(path, line.text() + "\n", permissions=0o600)
     except OSError as error:

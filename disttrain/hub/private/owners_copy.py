@@ -47,7 +47,7 @@ class OwnersCopy:
         """Merges a list into the copy, under a file lock against other threads and processes. If writing fails, it warns once."""
         try:
             with file_lock(self.path.parents[1] / "members.lock"):  # `invite` and the owner's running process both write
-                self.path.parent.mkdir(exist_ok=True)
+                self.path.parent.mkdir(mode=0o700, exist_ok=True)
                 before = self.read()
                 if (now := KeptMembers(members if before is None else joined(members, before.members), least)) != before:
                     (self.path.parents[1] / ".gitignore").write_text("*\n")

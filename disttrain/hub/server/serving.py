@@ -20,6 +20,7 @@ from typing import Self
 
 import psutil
 
+from disttrain.core.disk import make_private_folder
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.locks import file_lock
 from disttrain.core.log import logger, write_line
@@ -186,6 +187,8 @@ def _claim(folder: Path, stack: ExitStack) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (folder / "hub.lock").exists() and {"runs", "incoming"} & set(os.listdir(folder)):  # the folders that `Disk` uses
         raise UserError(f"{folder} holds other files than a hub's: give the hub a folder of its own")
+    with suppress(PermissionError):  # a volume may belong to root. The secrets are in files that only the hub can read
+        make_private_folder(folder)
     try:
         stack.enter_context(file_lock(folder / "hub.lock", timeout_seconds=0))
     except TimeoutError:

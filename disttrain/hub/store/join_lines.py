@@ -5,7 +5,7 @@
 - ``owner-SECRET@PLACE`` makes its holder the owner of a private run.
 - ``site-SECRET.PUBLIC@PLACE`` invites a site to a private run. PUBLIC has the run's name, its owner's public key, and a checksum.
 
-In place of any of these, users may write ``env:NAME`` or ``@FILE``. That keeps the secret out of the list of processes.
+In place of any of these, users may write ``env:NAME`` or ``@FILE``. `core/command_line.py` hides a secret that is an argument.
 """
 
 import hashlib

@@ -2,13 +2,17 @@
 
 import hashlib
 import os
+import re
 import secrets
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Self
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from disttrain.core.command_line import REFERENCE, SECRET
 from disttrain.core.errors import UserError
 from disttrain.hub.store.places import MAX_TEXT_LENGTH, from_base32, to_base32
 
@@ -68,10 +72,10 @@ def look_up(text: str) -> str:
     """Returns the variable for ``env:NAME``, the file's content for ``@PATH``, and any other text itself."""
     text = text.strip()
     if text.startswith("env:"):
-        return _from_variable(text.removeprefix("env:"))
-    if text.startswith("@"):
-        return _from_file(text.removeprefix("@"))
-    return text
+        text = _from_variable(text.removeprefix("env:"))
+    elif text.startswith("@"):
+        text = _from_file(text.removeprefix("@"))
+    return _with_secret(text)
 
 
 def _from_variable(name: str) -> str:
@@ -92,3 +96,27 @@ def _from_file(path: str) -> str:
         raise UserError(f"cannot read the file {path[:200]}: {error.strerror}") from None
     except ValueError:
         raise UserError(f"{path[:200]!r} is not a text file in UTF-8") from None
+
+
+def _with_secret(text: str) -> str:
+    """Puts back a secret that was taken off the command line. Raises a UserError if this process's launcher shows its secret."""
+    text = re.sub(REFERENCE, _secret_of, text)
+    if (found := re.match(SECRET, text)) and found["secret"].encode() in _launchers_command():
+        raise UserError("the launcher's command has a secret line, which all users of this host could read for the whole run: "
+                        "put the line into a variable or a file, and write env:NAME or @FILE in its place")  # fmt: skip
+    return text
+
+
+def _secret_of(reference: re.Match[str]) -> str:
+    if reference[1] not in os.environ:
+        raise UserError("this line is from the arguments of another process, and lacks its secret: give the original, or let "
+                        f"that process pass the variable {reference[1]} on")  # fmt: skip
+    return os.environ[reference[1]]
+
+
+def _launchers_command() -> bytes:
+    """Returns the command line of the launcher, such as torchrun, that has given this process its rank; else nothing."""
+    if "LOCAL_RANK" in os.environ:
+        with suppress(OSError):
+            return Path(f"/proc/{os.getppid()}/cmdline").read_bytes()
+    return b""

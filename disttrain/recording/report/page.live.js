@@ -36,5 +36,5 @@ document.addEventListener("click", (event) => {
     .sites tbody tr[data-site="${site}"] { background: #fdeee2; }`;
 });
 
-keepCurrent("/news", 1000);
-keepCurrent("/figures", 2000);
+keepCurrent("news", 1000);
+keepCurrent("figures", 2000);

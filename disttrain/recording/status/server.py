@@ -1,7 +1,11 @@
-"""The HTTP server of ``disttrain status --web``. It listens on the loopback interface only."""
+"""The HTTP server of ``disttrain status --web``. It listens on the loopback interface only.
+
+All users of a host reach that, so every path begins with a random token, which only the printed address has.
+"""
 
 import json
 import re
+import secrets
 import socketserver
 import sys
 from contextlib import closing, suppress
@@ -34,7 +38,9 @@ def serve_page(store: Store, title: str, port: int) -> None:
     """Prints the page's address, and serves it until Ctrl-C. ``title`` must hold no secret."""
     with closing(Watch(store)) as watch, PageServer(watch, title, port) as server, suppress(KeyboardInterrupt):
         watch.start()
-        write_line(f"The run's page is at {server.url} until you press Ctrl-C. Only this machine can open it.")
+        write_line(
+            f"The run's page is at {server.url} until you press Ctrl-C. It opens only on this machine, and only by this address."
+        )
         server.serve_forever()
 
 
@@ -54,10 +60,11 @@ class PageServer(socketserver.ThreadingTCPServer):
         except (OSError, OverflowError) as error:
             reason = getattr(error, "strerror", "a port is a number up to 65535")
             raise UserError(f"cannot listen on port {port}: {reason}; give another --port, or none for any free one") from None
-        self.url = f"http://127.0.0.1:{self.server_address[1]}/"
+        self.token = secrets.token_hex(16)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
     def content(self, path: str) -> tuple[str, str] | None:
-        """Returns the content type and the body for ``path``; None if there is no such page."""
+        """Returns the content type and the body for the ``path`` after the token; None if there is no such page."""
         match path:
             case "/":
                 return "text/html", page.frame(self._title)
@@ -81,9 +88,11 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 30
 
     def do_GET(self) -> None:
-        if not OWN_HOST.fullmatch(self.headers.get("Host", "")):
-            self._answer(HTTPStatus.FORBIDDEN, "text/plain", f"Open this page as {self.server.url}\n")
-        elif content := self.server.content(self.path.partition("?")[0]):
+        token, slash, path = self.path.partition("?")[0].removeprefix("/").partition("/")
+        has_the_token = secrets.compare_digest(token.encode(), self.server.token.encode())
+        if not has_the_token or not OWN_HOST.fullmatch(self.headers.get("Host", "")):
+            self._answer(HTTPStatus.FORBIDDEN, "text/plain", "Open the whole address that `disttrain status --web` has printed\n")
+        elif content := self.server.content(slash + path):
             self._answer(HTTPStatus.OK, *content)
         else:
             self._answer(HTTPStatus.NOT_FOUND, "text/plain", f"The page is at {self.server.url}\n")

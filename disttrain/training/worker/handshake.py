@@ -100,6 +100,8 @@ def meet(config: RunConfig, info: RankInfo, connected: TorchWorld | None = None)
         raise
     folder, token = RunFolder(Path(directory or everybody[0]["directory"])), everybody[0]["token"]
     if isinstance(world, ElasticWorld):
+        if world.is_private:
+            folder.make_private()
         if info.launcher == "none":  # a launcher has claimed the folder for the workers that it starts
             folder.claim(config.training.resume == "auto")
         return Handshake(world, folder, world.neighbours, token, config.training.resume == "auto")
