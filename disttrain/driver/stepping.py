@@ -25,21 +25,22 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import replaced, untraced
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.ddp.switches import Wrapper
+from disttrain.driver.model_state.buffer_rounds import BufferRounds, OwnBuffers
 from disttrain.driver.model_state.buffers import RunningStatistics
 from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.driver.optimizers.accumulation import Accumulation
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS, LearningRates
 from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
+from disttrain.driver.optimizers.successors import Successors
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
-from disttrain.driver.optimizers.unseen_steps import UnseenSteps
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_counts import StepCounts
@@ -47,7 +48,6 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.optim.several import SeveralOptimizers, members_of
 from disttrain.strategies.roles import ForwardOnly, rounds_of
-from disttrain.worlds.same_start import logs_for_host
 
 MOST_NON_FINITE = 20
 """After this many steps in a row whose gradients are not finite, a worker ends as diverged."""
@@ -73,6 +73,7 @@ class Stepping:
 
     Attributes:
         world: the world for the driver's own exchanges, which do not enter the model.
+        earlier_steps: the steps of a run that a script has resumed. ``counts`` lacks them, unless a config's checkpoint has them.
         clip_norm: the norm to which the driver clips a step's gradients, after any exchange; None: it does not.
         gradient_norm: the norm of the last step's gradients, before clipping.
         seconds: the total time in the optimizer's step, without the time spent waiting for other workers.
@@ -93,6 +94,7 @@ class Stepping:
         self.strategy = weights.strategy
         self.world = weights.world
         self.counts = StepCounts()
+        self.earlier_steps = 0
         self.clip_norm: float | None = None
         self.gradient_norm = float("nan")
         self.seconds = 0.0
@@ -107,6 +109,18 @@ class Stepping:
         self._during_step = self._undo.enter_context(ExitStack())  # is closed after each step of the optimizer
         self._lent_rates = ExitStack()  # gives the optimizer its own rates back, after the strategy's part of the step
         self.scaling = LossScaling(self.strategy, self._undo, route.waits_for_the_step)
+        self._step_hooks = self._undo.enter_context(ExitStack())
+        self._successors: Successors | None = None
+        self._buffers = OwnBuffers(self._wrapper.watch_buffers())
+        self._buffer_rounds = self._begin_buffer_rounds()
+
+    def _begin_buffer_rounds(self) -> BufferRounds | None:
+        """Returns None if there is nothing to merge. Replicas leave buffers to DDP's broadcast, or alone as FSDP does."""
+        strategy = self.strategy
+        is_as_in_torch = strategy.replicated and (self._wrapper.shares_buffers or not self.weights.is_whole)
+        if is_as_in_torch or not strategy.lockstep or self.world.size == 1 or not self._buffers.rows():
+            return None
+        return BufferRounds(strategy, self._buffers, self.weights.inside)
 
     @cached_property
     def balancer(self) -> Balancer:
@@ -143,6 +157,7 @@ class Stepping:
         clip_norm: float | None = None,
         sees_overflow: bool = True,
         wrappers: Collection[Optimizer] = (),
+        may_change: bool = False,
     ) -> None:
         """Lets the strategy take part in every ``optimizer.step()`` from now on.
 
@@ -153,7 +168,29 @@ class Stepping:
             sees_overflow: makes a GradScaler call ``optimizer.step()`` even after an overflow, so that the step is counted.
                 ``attach`` turns it off, because Lightning refuses to clip the gradients of such an optimizer.
             wrappers: optimizers around ``optimizer`` that may keep copies of the weights, as Lookahead does.
+            may_change: whether the strategy follows a later optimizer of the module too. Otherwise such a one ends the run.
         """
+        self.clip_norm = clip_norm
+        if may_change or self.world.has_others:
+            change = self._change_optimizer if may_change else None
+            self._successors = Successors(self.module, change, lambda: self.route.waits_for_the_step, self._undo)
+        self._hook_into(optimizer, multiplier, wrappers)
+        self._widen_if_needed(0)
+        if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
+            optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
+        self.route.follow(self)
+
+    def _change_optimizer(self, optimizer: Optimizer) -> None:
+        """Runs in torch's global step pre-hook. Torch then calls the hooks that the new ``optimizer`` gets here."""
+        self.restore_memory()
+        self._step_hooks.close()
+        with users_mistakes():
+            self._hook_into(optimizer, None, ())
+        self.route.follow_a_new_optimizer()
+
+    def _hook_into(
+        self, optimizer: Optimizer, multiplier: Callable[[int], float] | None, wrappers: Collection[Optimizer]
+    ) -> None:
         members = members_of(optimizer)  # several if the loop steps several optimizers, which `optimizer` then stands for
         self.optimizers_traffic = OptimizerTraffic([*members, *wrappers], self.weights)
         for member in members:
@@ -170,31 +207,22 @@ class Stepping:
         self._optimizer_reset = OptimizerReset([*members, *wrappers])
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
-        self.clip_norm = clip_norm
         self.weights.follow(optimizer, wrappers)
-        self._widen_if_needed(0)
-        if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
-            optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
-        self._register_step_hooks(optimizer)
-        self._watch_for_unseen_steps()
-        self.route.follow(self)
+        self._register_step_hooks(optimizer, self._step_hooks)
+        if self._successors is not None:
+            self._successors.note_followed(members)
 
-    def _register_step_hooks(self, optimizer: Optimizer) -> None:
+    def _register_step_hooks(self, optimizer: Optimizer, undo: ExitStack) -> None:
         for member in {optimizer, *members_of(optimizer)}:
             if hasattr(member, "checks_gradients"):  # the driver checks them, and each further check waits for a GPU
                 member.checks_gradients = False
-                self._undo.callback(setattr, member, "checks_gradients", True)
+                undo.callback(setattr, member, "checks_gradients", True)
             followed.add(member)
-            self._undo.callback(followed.discard, member)
+            undo.callback(followed.discard, member)
         if isinstance(optimizer, SeveralOptimizers):
-            optimizer.register_hooks(self._undo, lambda: self.route.waits_for_the_step)
-        self._undo.callback(optimizer.register_step_pre_hook(untraced(self._before_step)).remove)
-        self._undo.callback(optimizer.register_step_post_hook(untraced(self._after_step)).remove)
-
-    def _watch_for_unseen_steps(self) -> None:
-        world = self.strategy.world
-        if world.size > 1 and logs_for_host(world):
-            self._unseen_steps = UnseenSteps(self.module, lambda: self.counts.steps, self._undo)
+            optimizer.register_hooks(undo, lambda: self.route.waits_for_the_step)
+        undo.callback(optimizer.register_step_pre_hook(untraced(self._before_step)).remove)
+        undo.callback(optimizer.register_step_post_hook(untraced(self._after_step)).remove)
 
     @property
     def learning_rate(self) -> Any:
@@ -319,8 +347,6 @@ class Stepping:
                 self.gradient_norm = self._clip(parameters, self.weights.norm(_dense_gradients(parameters)), overflow)
         if self.gradient_norm > 0:  # otherwise there was no backward pass
             self._wrapper.check_the_exchange()
-        if not self._wrapper.shares_buffers and self.weights.keeps_own_buffers and logs_for_host(self.strategy.world):
-            self._wrapper.buffers.warn_of_unshared_changes(self.counts.steps)
         is_finite = math.isfinite(self.gradient_norm)
         if parameters and not ends_in_the_step:
             self._count_step(is_finite)
@@ -458,6 +484,8 @@ class Stepping:
 
     def _close_step(self) -> None:
         """Runs the strategy's ``after_step``. Now and then, it also checks that replicas are still equal."""
+        if self._buffer_rounds is not None:
+            self._buffer_rounds.after_step(self.earlier_steps + self.counts.steps, self._wrapper.shares_buffers)
         self.weights.after_step(self.counts.steps, self._advance_strategy)
         if not self.is_in_join:
             self.weights.undo_drift_if_due(self.counts.steps)

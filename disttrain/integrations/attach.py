@@ -89,7 +89,8 @@ def attach(
             transformers or TRL: an optimizer's config, such as ``MuonConfig()``, or None for the Trainer's own. The learning
             rates and weight decays that the config does not set stay the Trainer's.
         strategy: a strategy's name, its config, or a YAML file with a ``strategy`` section.
-        steps: the length of the run in optimizer steps, which some strategies use. A Trainer knows it.
+        steps: the length of the run in optimizer steps, which some strategies use. The last of them merges the workers'
+            models. A Trainer knows it.
         seed: the seed of the strategy's random numbers. For a Trainer of transformers, 0 stands for the Trainer's own seed.
         scaler: the GradScaler that multiplies the loss, if any. That of a Trainer or of Accelerate is found automatically.
         join: the join line of an elastic run, from ``disttrain new-run`` or ``invite``. The script is one site, and starts the
@@ -151,7 +152,9 @@ def attach(
     inner = innermost(model)
     if isinstance(inner, DistributedDataParallel) and dist.get_rank() == 0 and dist.get_world_size() > 1:
         warn_of_broadcast(model, inner)
-    return Handle(Training(begin(model, optimizer, request)))
+    account = begin(model, optimizer, request)
+    account.attached.merges_in_step = steps
+    return Handle(Training(account))
 
 
 def attach_to_trainer(trainer: Any, optimizer: Any, request: Request) -> Handle:
@@ -213,7 +216,7 @@ def _warn_without_finish(attached: ref[Attachment]) -> None:
     # finish() takes the optimizer out of `followed`.
     if driver is None or driver.optimizer not in followed or driver.strategy.world.size == 1:
         return
-    if driver.counts.steps and not driver.strategy.replicated:
+    if driver.counts.steps and not (driver.strategy.replicated or driver.merges_after(driver.counts.steps)):
         logger.warning("the script ended without finish(), so every worker has a model of its own")
 
 

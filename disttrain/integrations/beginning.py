@@ -58,7 +58,7 @@ class Starter:
             strategy = self._build_strategy()
             attached = self._attach(strategy, seed)
             compare_optimizers(world, strategy, optimizer)
-            attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
+            attached.follow(optimizer, sees_overflow=False, wrappers=wrappers, may_change=request.line is None)
         if attached.route.waits_for_the_step and not request.hands_over_clipping and logs_for_host(world):
             logger.info(OWN_GRADIENT)
         self._weigh_workers(attached.balancer)

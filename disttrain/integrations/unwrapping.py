@@ -14,6 +14,7 @@ from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
 from disttrain.driver.inner_ddp import check_ddp, ignored_by
 from disttrain.driver.inner_fsdp2 import check_fsdp
+from disttrain.driver.optimizers.successors import inner_optimizer
 from disttrain.driver.stepping import followed
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
@@ -128,10 +129,10 @@ def _scaler_of(optimizer: Optimizer) -> torch.amp.GradScaler | None:
 
 
 def _nested_optimizers(optimizer: Any) -> list[Optimizer]:
-    """Returns the wrappers of an optimizer, such as Accelerate's or a Lookahead, and last the inner one that steps."""
+    """Returns the wrappers of an optimizer, such as Accelerate's, a Lookahead or SAM, and last the inner one that steps."""
     nested = [optimizer]
-    while isinstance(getattr(nested[-1], "optimizer", None), Optimizer):
-        nested.append(nested[-1].optimizer)
+    while (inner := inner_optimizer(nested[-1])) is not None:
+        nested.append(inner)
     if not isinstance(nested[-1], Optimizer):
         raise UserError(f"attach() needs the optimizer that the loop steps, not {type(optimizer).__name__}")
     return [layer for layer in nested if isinstance(layer, Optimizer)]

@@ -16,9 +16,10 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.driver.ddp.switches import shares_buffers
-from disttrain.driver.model_state.buffer_broadcast import BufferWatch, locations_of_buffers
+from disttrain.driver.model_state.buffer_rounds import BufferRounds
 from disttrain.driver.routes.in_step import norm_of_the_mean
 from disttrain.optim.trial_steps import TrialTensors, write_trial_steps
+from disttrain.simulation.buffers import StackedBuffers
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy
@@ -53,9 +54,11 @@ class Engine:
         self.optimizer = RowOptimizer(replicas, build_optimizer, multiplier)
         self.steps, self.gradient_norms = 0, torch.full((1,), float("nan"))
         self.non_finite = torch.zeros(len(replicas), dtype=torch.int64)
-        read = {name: replicas.buffers[name] for name in locations_of_buffers(replicas.template) if name in replicas.buffers}
-        self._buffers = BufferWatch(lambda: read)
         strategy.begin(replicas.x, replicas.layout, world_for(strategy, world), seed)
+        self._buffers = StackedBuffers(replicas)
+        are_apart = strategy.lockstep and world.size > 1 and not world.elastic and self._buffers.rows()
+        are_broadcast = strategy.replicated and shares_buffers(strategy)
+        self._buffer_rounds = BufferRounds(strategy, self._buffers) if are_apart and not are_broadcast else None
         for optimizer in self.optimizer.instances:
             strategy.follow(optimizer)
 
@@ -63,11 +66,8 @@ class Engine:
     def share_buffers(self) -> None:
         """Broadcasts changed buffers before a step's forward passes, as `driver/model_state/buffer_broadcast.py` does."""
         if shares_buffers(self.strategy):
-            self._buffers.find_changes()
-            for name in sorted(self._buffers.changed):
-                self.replicas.buffers[name].copy_(self.world.broadcast(self.replicas.buffers[name]))
-        elif self.strategy.lockstep and self.world.size > 1:
-            self._buffers.warn_of_unshared_changes(self.steps)
+            for rows in self._buffers.ever_changed():
+                rows.copy_(self.world.broadcast(rows))
 
     @contextmanager
     def trying(self) -> Iterator[None]:
@@ -112,6 +112,8 @@ class Engine:
             self.optimizer.write_trial_steps(common, late, self._clipping_factors(own_norms))
         self.non_finite = torch.where(moves, 0, self.non_finite + 1)
         if proceed:
+            if self._buffer_rounds is not None:
+                self._buffer_rounds.after_step(self.steps, shares_buffers(self.strategy))
             self.strategy.after_step()
 
     @torch.no_grad()

@@ -174,6 +174,7 @@ class WorkerGradients:
         if passes > 1:
             loss = loss / passes
         loss.backward()  # type: ignore[no-untyped-call]
+        self._replicas.take_assigned_buffers(worker)
         if self._generators:
             self._generators[worker] = GeneratorStates.of(self._device)
         return loss.detach()
@@ -187,6 +188,10 @@ class WorkerGradients:
             tensors = {f"module.{name}": tensor for name, tensor in (parameters | buffers).items()}
             with self._autocast():
                 value: Tensor = functional_call(self._loss, tensors, (inputs, targets))
+            for name, buffer in buffers.items():
+                assigned = tensors[f"module.{name}"]  # torch puts there what the module has at the end
+                if assigned is not buffer and assigned.shape == buffer.shape:
+                    buffer.copy_(assigned.detach())
             return value / passes if passes > 1 else value
 
         buffers = {name: stacked[rows] for name, stacked in self._replicas.buffers.items()}

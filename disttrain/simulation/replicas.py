@@ -69,6 +69,13 @@ class Replicas:
             buffers[name].data = stacked[worker]
         return module
 
+    def take_assigned_buffers(self, worker: int) -> None:
+        """Moves the tensors that a worker's module has assigned to its buffers into their rows, unless their shapes are new."""
+        for name, buffer in self.module(worker).named_buffers() if self.buffers else ():
+            row = self.buffers[name][worker] if name in self.buffers else None
+            if row is not None and row.data_ptr() != buffer.data_ptr() and (row.shape, row.dtype) == (buffer.shape, buffer.dtype):
+                buffer.data = row.copy_(buffer.detach())
+
     def load(self, parameters: Tensor, worker: int = 0) -> nn.Module:
         """Returns the template with ``parameters [1, d]`` and the buffers of ``worker``."""
         self._flat.x.copy_(parameters)

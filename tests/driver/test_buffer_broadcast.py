@@ -1,4 +1,4 @@
-"""Buffers that training changes are broadcast where torch's DDP does that, and a strategy that cannot do it says so."""
+"""Buffers that training changes are broadcast where torch's DDP does that."""
 
 import pytest
 import torch
@@ -63,13 +63,6 @@ def test_the_broadcast_matters_here(results):
     assert not torch.equal(results(trained, "ddp", "in place")[0][0], results(trained, "ddp", "in place", 0, 0, False)[0][0])
 
 
-def test_a_strategy_with_rounds_says_once_that_it_cannot_broadcast_unless_nothing_would_be(results):
-    [line] = results(trained, "co2", "in place")[0][2]
-    assert "training changes the buffer centre" in line
-    assert not results(trained, "co2", "in place", 100)[0][2]
-    assert not results(trained, "co2", "in place", 0, 0, False)[0][2]
-
-
 def with_two_views(name, is_compiled=False):
     """Each step has two forward passes before its backward pass."""
     model = DistributedDataParallel(Centred())
@@ -100,7 +93,6 @@ def with_a_norm_that_is_frozen(name):
 
 def test_running_statistics_count_once_their_norm_is_frozen(results):
     assert all_equal(weights for name in (None, "ddp") for weights, _ in results(with_a_norm_that_is_frozen, name))
-    assert len(results(with_a_norm_that_is_frozen, "co2")[0][1]) == 1
 
 
 def evaluated_by_one_worker():

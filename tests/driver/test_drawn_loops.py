@@ -3,6 +3,7 @@
 Under a delay, a loop keeps its meaning, or is refused for a reason that it has given.
 """
 
+import copy
 from contextlib import nullcontext
 from typing import NamedTuple
 
@@ -32,6 +33,8 @@ STRATEGIES = {
 }
 DELAYED = {"delay": 1, "delay_after": 3}
 SPIKE = 1e4
+CONSTRAINTS = ("clamp", "mask")
+"""The writes that a loop makes after every step."""
 HEADERS = 2000
 """Bytes in a step for gloo's own headers. One exchange of all gradients has more than 100,000."""
 
@@ -44,7 +47,8 @@ class Loop(NamedTuple):
     average: str | None = None
     scheduler: str | None = None
     has_two_optimizers: bool = False
-    has_a_codebook: bool = False
+    codebook: str | None = None
+    """How the model changes its buffers."""
     leaves_a_part_unused: bool = False
     sets_to_none: bool = True
     is_permuted: bool = False
@@ -59,18 +63,22 @@ class Loop(NamedTuple):
     after_the_first_pass: str | None = None
     """What an accumulating loop does to its gradients then."""
     has_bucket_views: bool = False
+    renews_in: int | None = None
+    """The step from which a new optimizer trains all parameters."""
+    saves_in: int | None = None
+    """The step before which the loop saves all states, and loads them again."""
 
 
 loops = st.builds(
     Loop,
     accumulates=st.sampled_from([None, "no_sync", "switch", "every pass"]),
     clips=st.sampled_from([None, "norm", "value"]),
-    writes=st.sampled_from([None, "load_state_dict", "state_dict", "state_dict's data", "parameters", "clamp"]),
+    writes=st.sampled_from([None, "load_state_dict", "state_dict", "state_dict's data", "parameters", *CONSTRAINTS]),
     when=st.sets(st.sampled_from([0, 4, 5, STEPS]), min_size=1).map(sorted).map(tuple),
     average=st.sampled_from([None, "AveragedModel", "state_dict"]),
     scheduler=st.sampled_from([None, "cosine", "one cycle"]),
     has_two_optimizers=st.booleans(),
-    has_a_codebook=st.booleans(),
+    codebook=st.sampled_from([None, "in place", "assigned", "in one worker"]),
     leaves_a_part_unused=st.booleans(),
     sets_to_none=st.booleans(),
     is_permuted=st.booleans(),
@@ -81,8 +89,11 @@ loops = st.builds(
     agrees_on_the_norm=st.booleans(),
     after_the_first_pass=st.sampled_from([None, None, "discards", "discards in one worker", "halves"]),
     has_bucket_views=st.booleans(),
+    renews_in=st.sampled_from([None, None, 4, 5]),
+    saves_in=st.sampled_from([None, None, 2, 5, 8]),
 )
-EVERYTHING = Loop("switch", "norm", "state_dict", (0, 4, STEPS), "AveragedModel", "one cycle", True, True, True, False)
+EVERYTHING = Loop("switch", "norm", "state_dict", (0, 4, STEPS), "AveragedModel", "one cycle", True, "in place", True, False)
+IN_STAGES = Loop(writes="mask", average="AveragedModel", codebook="assigned", renews_in=5, saves_in=8)
 UNUSUAL = Loop(is_permuted=True, dtype=torch.complex64, writes_in_forward="always", spikes=(6, 7), agrees_on_the_norm=True)
 
 
@@ -93,7 +104,9 @@ class Model(nn.Module):
         self.body, self.head, self.expert = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)
         self.mixing = nn.Parameter(torch.randn(4, 4, 2, 4, dtype=loop.dtype) / 4)
         self.direction = nn.Parameter(torch.randn(WIDTH))
-        self.register_buffer("code", torch.zeros(WIDTH) if loop.has_a_codebook else None)
+        self.register_buffer("code", torch.zeros(WIDTH) if loop.codebook else None)
+        self.register_buffer("uses", torch.zeros(WIDTH, dtype=torch.int64) if loop.codebook else None)
+        self.codebook = loop.codebook
         if loop.is_permuted:
             self.mixing.data = self.mixing.data.to(memory_format=torch.channels_last)
             self.head.weight.data = self.head.weight.data.T.contiguous().T
@@ -101,8 +114,12 @@ class Model(nn.Module):
     def forward(self, x, uses_the_expert, normalises):
         if normalises:
             self.direction.data.div_(self.direction.data.norm())
-        if self.code is not None:
+        if self.codebook == "assigned":
+            self.code, self.uses = self.code.lerp(x.mean(0), 0.5), self.uses + (x[0] > 0)
+        elif self.codebook == "in place" or (self.codebook and dist.get_rank() == 1):
             self.code.data.lerp_(x.mean(0), 0.5)
+            self.uses.add_(x[0] > 0)
+        if self.codebook:
             x = x - self.code
         x = self.body(x + self.direction).tanh() * (1 + self.mixing.flatten()).abs().float()
         return self.head(x + self.expert(x) if uses_the_expert else x)
@@ -121,6 +138,8 @@ def write(module, how, other):
             own.copy_(theirs)
     elif how == "clamp":
         module.head.weight.clamp_(-0.08, 0.08)
+    elif how == "mask":
+        module.body.weight[::2] = 0
     else:
         for name, own in module.state_dict().items():
             (own if how == "state_dict" else own.data).copy_(other.state_dict()[name])
@@ -185,6 +204,12 @@ def make_a_step(model, optimizers, schedulers, loop, step):
     model.zero_grad(loop.sets_to_none)
 
 
+def save_and_load(module, optimizers, exchange):
+    owners = [module, *optimizers, *filter(None, [exchange])]
+    for owner, state in zip(owners, copy.deepcopy([owner.state_dict() for owner in owners]), strict=True):
+        owner.load_state_dict(state)
+
+
 def trained(loop, strategy, is_delayed=False):
     module, other = Model(0, loop), Model(1, loop)
     average = swa_utils.AveragedModel(module)
@@ -196,19 +221,26 @@ def trained(loop, strategy, is_delayed=False):
     exchange = strategy and disttrain.attach(model, optimizers, strategy, steps=STEPS, **settings)
     dist.barrier()
     sent, told = bytes_sent(), exchange.traffic.wire_bytes if exchange else 0
-    after_steps = []
+    after_steps, buffers = [], []
     for step in range(STEPS + 1):
-        if loop.writes and (step in loop.when or loop.writes == "clamp"):
+        if loop.writes and (step in loop.when or loop.writes in CONSTRAINTS):
             write(module, loop.writes, other)
         if step == STEPS:
             break
+        if step == loop.renews_in:
+            optimizers, schedulers = [torch.optim.AdamW(module.parameters(), 5e-3)], []
+        if step == loop.saves_in and not (step == loop.renews_in or loop.spikes):
+            save_and_load(module, optimizers, exchange)
         make_a_step(model, optimizers, schedulers, loop, step)
         if loop.average == "AveragedModel":
             average.update_parameters(module)
         for name, weights in module.state_dict().items() if loop.average == "state_dict" else ():
-            average.module.state_dict()[name].lerp_(weights, 0.1)
+            if name != "uses":
+                average.module.state_dict()[name].lerp_(weights, 0.1)
         if step not in loop.spikes:
             after_steps.append(flat(module))
+            buffers.append(torch.cat([torch.zeros(1), *module.buffers()]))
+    saved = flat(module)
     if exchange:
         exchange.finish()
         told = exchange.traffic.wire_bytes - told
@@ -219,6 +251,10 @@ def trained(loop, strategy, is_delayed=False):
         "average": flat(average),
         "other": flat(other),
         "code": module.code,
+        "buffers": torch.stack(buffers),
+        "saved": saved,
+        "steps": exchange and exchange.step,
+        "pruned": float(module.body.weight.detach()[::2].abs().max()),
         "sent": bytes_sent_at_the_end() - sent,
         "told": told,
         "largest": float(module.head.weight.detach().abs().max()),
@@ -243,25 +279,35 @@ DRAWING = settings(max_examples=60, suppress_health_check=list(HealthCheck), pha
 @example(loop=UNUSUAL, strategy="quantized")
 @example(loop=UNUSUAL._replace(accumulates="every pass", after_the_first_pass="discards in one worker"), strategy="quantized")
 @example(loop=UNUSUAL, strategy="co2")
+@example(loop=IN_STAGES, strategy="co2")
+@example(loop=IN_STAGES._replace(codebook="in one worker", has_two_optimizers=True, saves_in=2), strategy="thin_link")
 @example(loop=Loop(writes="state_dict", when=(4, 5, STEPS), dtype=torch.float64), strategy="diloco")
 def test_a_loop_ends_as_under_torchs_ddp_or_with_one_model_and_the_bytes_told_are_sent(results, loop, strategy):
     theirs, ours = results(trained, loop, None), results(trained, loop, "ddp")
     for worker in ours:
         assert all_equal([worker["weights"], theirs[0]["weights"]])
         assert all_equal([worker["average"], theirs[0]["average"]])
-        assert not loop.has_a_codebook or torch.equal(worker["code"], theirs[0]["code"])
+        assert not loop.codebook or torch.equal(worker["code"], theirs[0]["code"])
         assert_true_bytes(worker)
 
-    if strategy not in ("ddp_cast", "compressed", "quantized"):  # in rounds, a loop's own collectives need equal steps
+    has_rounds = strategy not in ("ddp_cast", "compressed", "quantized")
+    if has_rounds:  # a loop's own collectives then need equal steps
         loop = loop._replace(agrees_on_the_norm=True)
     workers = results(trained, loop, strategy)
     for name in ("weights", "average", "code"):
         assert workers[0][name] is None or all_equal(worker[name] for worker in workers), name
+    if has_rounds and loop.codebook:
+        first, second = (worker["buffers"][3:-1] for worker in workers)
+        assert ((first == second).all(1) & first.any(1)).any(), "no round has merged the buffers"
     for worker in workers:
         assert_true_bytes(worker)
+        assert worker["steps"] == STEPS - len(loop.spikes)
+        assert loop.spikes or torch.equal(worker["saved"], worker["weights"])
         assert worker["keeps_its_format"]
         if loop.writes == "clamp":
             assert worker["largest"] <= 0.08
+        elif loop.writes == "mask":
+            assert worker["pruned"] == 0
         elif loop.writes and STEPS in loop.when:
             assert torch.equal(worker["weights"], worker["other"])
 
@@ -284,6 +330,7 @@ def delayed(world, loop, strategy):
 @given(loop=loops)
 @example(loop=EVERYTHING)
 @example(loop=UNUSUAL)
+@example(loop=IN_STAGES)
 @example(loop=Loop(spikes=(1,)))
 @example(loop=Loop(spikes=(6, 7), sets_to_none=False))
 @example(loop=Loop(spikes=(STEPS - 1,)))
@@ -300,5 +347,5 @@ def test_the_delay_keeps_a_loops_meaning_or_refuses_it(workers, loop):
     assert torch.equal(first["weights"], second["weights"])
     assert first["keeps_its_format"]
     assert_true_bytes(first)
-    if loop.writes_in_forward and not (loop.writes and loop.writes != "clamp" and STEPS in loop.when):
+    if loop.writes_in_forward and not (loop.writes and loop.writes not in CONSTRAINTS and STEPS in loop.when):
         assert first["length"] == pytest.approx(1, abs=0.15)

@@ -31,23 +31,6 @@ def in_ddp(**options):
 # --- optimizers --------------------------------------------------------------------------------------------------------------
 
 
-def second_stage(builds_an_optimizer):
-    model, optimizer, exchange = begun("co2")
-    other = nn.Linear(8, 4)
-    with logged() as said:
-        train(model, optimizer, range(2))
-        train(other, adamw(other.parameters()), range(10))
-        train(model, adamw(model.parameters()) if builds_an_optimizer else optimizer, range(2, 20))
-    exchange.finish()
-    return [line for line in said if "another optimizer" in line]
-
-
-def test_steps_of_another_optimizer_are_noticed_once(results):
-    [warning] = results(second_stage, True)[0]
-    assert "AdamW, has stepped 0.weight" in warning
-    assert results(second_stage, False)[0] == []
-
-
 def without_a_layer():
     model = in_ddp()
     with logged() as said:

@@ -23,6 +23,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.core.errors import UserError
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.ddp.buckets import SavedBuckets, flat_gradients_in, gradients_in
 from disttrain.driver.ddp.earlier_means import EarlierMeans, TakenOut
@@ -41,6 +42,10 @@ DDPS_MEGABYTES = 25
 """The size of torch's buckets by default."""
 PASSES_TO_LASTING_BUCKETS = 4
 """DDP lays its buckets out anew after its first pass, and later with ``static_graph``."""
+UNKNOWN_TO_DDP = (
+    "the new optimizer has parameters that were frozen or missing when DDP was built, so their gradients were not averaged: "
+    "add them to the first optimizer by add_param_group(), or build DDP while they require gradients"
+)
 
 
 class _OpenPass(NamedTuple):
@@ -113,6 +118,18 @@ class DDPRoute(GradientRoute):
         self._earlier.follow(loop.optimizer)
         self._known += loop.weights.ignored
         self.follow_new_parameters()
+
+    def follow_a_new_optimizer(self) -> None:
+        """Raises a UserError if the optimizer has parameters whose gradients the last pass has left out."""
+        assert self._loop is not None
+        optimizer = self._loop.optimizer
+        self._earlier.follow(optimizer)
+        if self._others is None:
+            return
+        reduced = {id(parameter) for parameter in self._others.trained()}
+        self._others = ExtraParameters(optimizer, self._known)
+        if self.called and any(each.grad is not None and id(each) not in reduced for each in self._others.trained()):
+            raise UserError(UNKNOWN_TO_DDP)
 
     def follow_new_parameters(self) -> None:
         if self._loop is not None:

@@ -7,6 +7,7 @@ the strategy exchanges no gradients.
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -39,20 +40,22 @@ NOT_EXCHANGED = (
     "model that is converted to another dtype or device, even if it is converted back: convert a copy"
 )
 
+_with_common_buffers = WeakSet[DistributedDataParallel]()
+"""The wrappers that were built to broadcast buffers. We turn their flag off, so a second ``attach`` could not tell."""
+
 
 class Wrapper:
-    """The ``model`` that the loop calls. The base class stands for a module that is in no DDP.
-
-    Attributes:
-        buffers: watches the buffers that training may change.
-    """
+    """The ``model`` that the loop calls. The base class stands for a module that is in no DDP."""
 
     carries_gradients = False
     """Whether DDP hands gradients to the strategy, in some steps at least."""
 
-    def __init__(self, model: nn.Module, buffers: BufferWatch | None = None) -> None:
+    def __init__(self, model: nn.Module) -> None:
         self.model = model
-        self.buffers = buffers or BufferWatch.of(model, ())
+
+    def watch_buffers(self) -> BufferWatch:
+        """Returns a new watch on the buffers that all workers are to have in common."""
+        return BufferWatch.of(self.model)
 
     @property
     def is_in_join(self) -> bool:
@@ -92,8 +95,9 @@ class DDPWrapper(Wrapper):
         self, ddp: DistributedDataParallel, weights: WholeWeights, hook: DDPRoute | None = None, is_ours: bool = False
     ) -> None:
         self._inner = InnerDDP(ddp)
-        has_buffers = is_ours or bool(ddp.broadcast_buffers)
-        super().__init__(ddp, BufferWatch.of(ddp.module, self._inner.ignored) if has_buffers else BufferWatch(lambda: {}))
+        if is_ours or ddp.broadcast_buffers:
+            _with_common_buffers.add(ddp)
+        super().__init__(ddp)
         self.carries_gradients = hook is not None
         self._ddp = ddp
         self._weights = weights
@@ -102,14 +106,20 @@ class DDPWrapper(Wrapper):
         self._may_repeat_passes = is_ours
         self._exchanges = -1  # the hook's count of exchanges at the last broadcast; -1 makes the first pass broadcast
         self._last_pass_synced = False
-        self._broadcast = BufferBroadcast(ddp, self._strategy.world, self.buffers)
+        watch = self.watch_buffers()
+        self._broadcast = BufferBroadcast(ddp, self._strategy.world, watch)
         if hook is None:
             ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
-        ddp.broadcast_buffers = hook is not None and bool(self.buffers.buffers())
+        ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
         self._inner.replace_the_broadcast(UncopiedHook(uncompiled(self._broadcast_buffers)))
         weights.undo.callback(self._inner.silence)
         weights.undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
         self.update_sync()
+
+    def watch_buffers(self) -> BufferWatch:
+        if self._ddp not in _with_common_buffers:
+            return BufferWatch(lambda: {})
+        return BufferWatch.of(self._ddp.module, self._inner.ignored)
 
     @property
     def is_in_join(self) -> bool:

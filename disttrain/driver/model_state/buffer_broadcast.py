@@ -2,7 +2,8 @@
 
 DDP broadcasts all of worker 0's buffers in the first forward pass after each exchange of gradients. We do so at the same point,
 but leave out two kinds: buffers that no worker has changed, and the running statistics of norm layers for as long as training
-only writes them. ``buffers.py`` merges the running statistics at the end.
+only writes them. ``buffers.py`` merges the running statistics at the end, and ``buffer_rounds.py`` serves steps without such an
+exchange.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -12,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.core.log import logger
 from disttrain.core.tensors import values_differ
 from disttrain.driver.inner_ddp import InnerDDP
 from disttrain.worlds.traffic import broadcast_wire_bytes
@@ -67,7 +67,6 @@ class BufferWatch:
     def __init__(self, buffers: Buffers) -> None:
         self.buffers = buffers
         self.changed: set[str] = set()
-        self._has_warned = False
         self.begin()
 
     @classmethod
@@ -104,20 +103,6 @@ class BufferWatch:
             found |= {name for name, differs in zip(names, differ, strict=True) if differs}
         self.changed |= found
         return bool(found)
-
-    def warn_of_unshared_changes(self, step: int) -> None:
-        """Warns once if training changes a buffer, in a run that does not broadcast buffers. Caches that grow do not count."""
-        if self._has_warned or not self._kinds or not is_rarely_due(step):
-            return
-        if not self.find_changes():
-            return
-        present = self.buffers()
-        names = sorted(name for name in self.changed if self._kinds[name] in (kind_of(present[name]), kind_of(None)))
-        if names:
-            self._has_warned = True
-            logger.warning(f"training changes the buffer {names[0]}, and each worker keeps its own until the end, where torch's "
-                           "DDP would broadcast worker 0's in every step. If the model reads it, as it does a codebook, make it "
-                           "a parameter, or train whole models under ddp or compressed")  # fmt: skip
 
 
 class BufferBroadcast:

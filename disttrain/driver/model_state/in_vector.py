@@ -311,7 +311,7 @@ class WeightsInVector(WholeWeights):
         if self._roll_call is not None:
             self._roll_call.widen(step)
         if self._trains_apart:
-            self._take_result()
+            self._finish_the_strategy()
 
     def _take_in(self, new: Collection[str]) -> None:
         super()._take_in(new)
@@ -327,7 +327,7 @@ class WeightsInVector(WholeWeights):
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
         """Gives the parameters and their copies the result, after ``catch_up`` has waited for workers that still train."""
         if self._roll_call is None:
-            self._take_result()
+            self._finish_the_strategy()
             if self._watches_for_writes:
                 self.merge_copies(self.world)
             return
@@ -344,8 +344,15 @@ class WeightsInVector(WholeWeights):
         catch_up()
         result = written_result(self.world, written, own)  # None unless what the script has written is to be the result
         if result is None:
-            self._take_result()
+            self._finish_the_strategy()
             result = self.vector.x
+        self._go_on_from(result)
+
+    def merge_in_a_step(self, take: Take) -> None:
+        self._finish_the_strategy()
+        self._go_on_from(self.vector.x)
+
+    def _go_on_from(self, result: Tensor) -> None:
         with self._moving():
             self.strategy.restart(result)  # nothing stays in flight, and the strategy exports the result from now on
             self.vector.x.copy_(result)
@@ -353,7 +360,7 @@ class WeightsInVector(WholeWeights):
             self.merge_copies(self.world)
 
     @torch.no_grad()
-    def _take_result(self) -> None:
+    def _finish_the_strategy(self) -> None:
         """Finishes the strategy's exchanges, and writes its result into the parameters. All workers must call it."""
         with self._moving(ends_a_step=False):
             if self._roll_call is not None and self._roll_call.origins_differ():

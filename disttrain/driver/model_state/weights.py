@@ -85,9 +85,9 @@ class ModelWeights:
         return self.world.rank, self.world.size
 
     @property
-    def keeps_own_buffers(self) -> bool:
-        """Whether buffers that training changes stay each process's own, unless DDP broadcasts them. That earns a warning."""
-        return self.strategy.lockstep and self.strategy.world.has_others
+    def inside(self) -> World | None:
+        """The world of this worker's processes, if it has several."""
+        return None
 
     # --- passes and steps ----------------------------------------------------------------------------------------------------
 
@@ -177,6 +177,16 @@ class ModelWeights:
         """Gives the parameters the result: the strategy's, or weights that the script has loaded after its last step."""
         with self.keeping_loaded_weights():
             take(self.strategy.finish)
+
+    def merge_in_a_step(self, take: Take) -> None:
+        """Gives the parameters and their copies the strategy's result, from which training may go on. All must call it."""
+        self._take_result(take)
+        with self.live():
+            self.strategy.restart(self.strategy.x)
+        self.merge_copies(self.world)
+
+    def _take_result(self, take: Take) -> None:
+        take(self.strategy.finish)
 
     def undo_drift(self) -> None:
         """Gives replicas worker 0's parameters, if they differ."""

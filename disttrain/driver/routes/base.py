@@ -49,6 +49,9 @@ class GradientRoute:
     def follow(self, loop: TrainingLoop) -> None:
         """Begins to serve a driver, which has its optimizer now."""
 
+    def follow_a_new_optimizer(self) -> None:
+        """Runs when the driver has another optimizer, before that makes its first step."""
+
     def follow_new_parameters(self) -> None:
         """Runs when the loop has begun to train more parameters."""
 

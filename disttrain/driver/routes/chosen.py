@@ -50,6 +50,9 @@ class ChosenRoute(GradientRoute):
             self._present = self._build(chosen, self._hooks)
             self._present.follow(self._loop)
 
+    def follow_a_new_optimizer(self) -> None:
+        self._usual.follow_a_new_optimizer()
+
     def follow_new_parameters(self) -> None:
         self._usual.follow_new_parameters()
         self.prepare()

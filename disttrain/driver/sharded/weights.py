@@ -66,11 +66,6 @@ class ShardedWeights(ModelWeights):
         """The rank and the number of all processes, because each process of a shard group reads its own data."""
         return dist.get_rank(), dist.get_world_size()
 
-    @property
-    def keeps_own_buffers(self) -> bool:
-        """FSDP does not broadcast buffers even inside a shard group."""
-        return self.shard_group.size > 1 or super().keeps_own_buffers
-
     def reshard(self) -> None:
         self.model.reshard()
 
@@ -94,7 +89,7 @@ class ShardedWeights(ModelWeights):
     # --- buffers -----------------------------------------------------------------------------------------------------
 
     @cached_property
-    def _inside(self) -> TorchWorld:
+    def inside(self) -> TorchWorld:
         return TorchWorld(self.shard_group.group, WAIT_FOR_THE_LEADER)
 
     def merge_buffers(self, may_average: bool = True) -> None:
@@ -102,9 +97,9 @@ class ShardedWeights(ModelWeights):
         average = may_average and buffer_policy(self.strategy) == "average"
         buffers = dict(self.module.named_buffers())
         if average:
-            merge_buffers(self.module, buffers, self._inside, average=True)
+            merge_buffers(self.module, buffers, self.inside, average=True)
         self.world.once(lambda world: merge_buffers(self.module, buffers, world, average))
-        merge_buffers(self.module, buffers, self._inside, average=False)
+        merge_buffers(self.module, buffers, self.inside, average=False)
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
 

@@ -40,8 +40,8 @@ class ElasticAttachment(Attachment):
     def status(self) -> PiggybackedStatus:
         return PiggybackedStatus(self.strategy, self.balancer, hub_of(self.world))
 
-    def _watch_for_unseen_steps(self) -> None:
-        """Watches nothing, because the other workers do not wait for this one."""
+    def _begin_buffer_rounds(self) -> None:
+        """Begins none, because no worker waits for the others."""
 
     def _advance_strategy(self) -> None:
         (self.ticks or self.strategy).after_step()
