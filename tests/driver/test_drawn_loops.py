@@ -316,6 +316,7 @@ def reasons_to_refuse(loop):
     """Returns words of the messages that the loop has earned under a delay."""
     reasons = {
         "all workers must make the same steps": loop.spikes and not loop.agrees_on_the_norm,
+        "has dropped its gradients": loop.accumulates and loop.after_the_first_pass == "discards in one worker",
         "as in a GAN": loop.alternates and loop.has_two_optimizers,
         "has written direction": loop.writes_in_forward == "later",
     }
