@@ -9,6 +9,7 @@ differential privacy.
 
 import math
 import os
+import random
 import secrets
 from bisect import bisect
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -63,6 +65,7 @@ class Privacy:
         file: str | os.PathLike[str],
         max_grad_norm: float | None = None,
     ) -> None:
+        self._loader = loader
         self._sampler: Any = getattr(loader, "batch_sampler", None)
         if loader is not None and not _is_opacus(self._sampler, "UniformWithReplacementSampler"):
             raise UserError(NEEDS_A_LOADER)
@@ -78,6 +81,7 @@ class Privacy:
         self._parts = BatchParts()
         self._discards_batch = False  # whether a part of the present batch was skipped or has failed, so that all are dropped
         self._may_step = False
+        self._secret_seed: int | None = None
 
     @property
     def spent(self) -> float:
@@ -100,6 +104,9 @@ class Privacy:
             raise UserError(f"attach(privacy=...): {problem}")
         if optimizer is not self._optimizer:
             self._follow(optimizer)
+            getattr(model, "_module", model).register_forward_pre_hook(self._undo_a_seed)
+            if not optimizer.secure_mode:
+                self._loader.generator = make_secret(torch.Generator())  # it seeds the loader's worker processes
         self._budget.check(self._mechanism)
         self._renew_generators()
         return getattr(model, "_module", model), optimizer.original_optimizer
@@ -125,11 +132,8 @@ class Privacy:
         return optimizer, self._sampler
 
     def begin(self, steps_left: int) -> None:
-        """Reseeds torch secretly, and logs the budget. Call it after the site has joined the run, which sets known seeds."""
-        # Dropout masks must be secret too. With a known seed, one more sample shifts the masks of the others, and so changes
-        # their gradients. The sum could then change by more than the clipping norm, which is the bound that ε relies on.
-        torch.manual_seed(secrets.randbits(63))
-        make_secret(torch.default_generator)
+        """Reseeds secretly, and logs the budget. Call it after the site has joined the run, which sets known seeds."""
+        self._reseed()
         logger.info(f"privacy budget: {self}")
         allowed = bisect(range(1, steps_left + 1), False, key=lambda steps: not self._budget.allows(self._mechanism, steps))
         if allowed < steps_left:
@@ -148,6 +152,7 @@ class Privacy:
             raise UserError("attach(privacy=...): BatchMemoryManager has begun to divide batches already: call attach() first")
         self._optimizer = optimizer
         optimizer.signal_skip_step = self._parts.note_signal
+        _after_each_draw(self._sampler, self._reseed)
         optimizer.pre_step = partial(self._pre_step, optimizer.pre_step)  # Opacus's own hook comes only after the noise
         optimizer.original_optimizer.register_step_pre_hook(self._refuse_other_steps)
 
@@ -207,6 +212,22 @@ class Privacy:
             raise UserError("this step has no noise: call step() of the optimizer that Opacus's make_private has returned")
         self._may_step = False
 
+    def _reseed(self) -> None:
+        """Gives the script's generators secret states, for dropout and augmentation.
+
+        With a known seed, one more sample shifts the random numbers of the others, and so changes their gradients. The sum could
+        then change by more than the clipping norm, which is the bound that ε relies on.
+        """
+        torch.manual_seed(secrets.randbits(63))
+        self._secret_seed = make_secret(torch.default_generator).initial_seed()
+        random.seed()
+        np.random.seed()
+
+    def _undo_a_seed(self, *_: Any) -> None:
+        """Runs before each pass, because a script may set a seed after it has drawn its batch."""
+        if torch.is_grad_enabled() and torch.initial_seed() != self._secret_seed:
+            self._reseed()
+
     def _renew_generators(self) -> None:
         if not self._optimizer.secure_mode:  # otherwise Opacus has a cryptographic one
             self._optimizer.generator = make_secret(torch.Generator(self._optimizer.params[0].device))
@@ -222,6 +243,18 @@ def make_secret(generator: torch.Generator) -> torch.Generator:
         words.copy_(torch.frombuffer(bytearray(secrets.token_bytes(len(words))), dtype=torch.uint8))
         generator.set_state(state)
     return generator
+
+
+def _after_each_draw(sampler: Any, callback: Callable[[], None]) -> None:
+    """Lets a sampler call ``callback`` before the rows of each batch are loaded. Python looks for ``__iter__`` in the class."""
+    kind = type(sampler)
+
+    def draw(self: Any) -> Iterator[Any]:
+        for batch in kind.__iter__(self):
+            callback()
+            yield batch
+
+    sampler.__class__ = type(kind.__name__, (kind,), {"__iter__": draw, "__module__": kind.__module__})
 
 
 def guarded(model: Any, optimizer: Any, request: Request, privacy: object) -> tuple[Any, Any]:

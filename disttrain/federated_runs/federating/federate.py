@@ -93,6 +93,7 @@ def federate(
         study: for a simulation, the owner's YAML file. Default: FedAvg among all sites.
         overrides: settings, such as ``training.precision=bf16``. A real site may give only those that are its own.
         privacy: a budget without a loader. The site's local steps are then differentially private, and it sends no metrics.
+            Every sample gets a pass of its own.
         alone: whether a real site afterwards also trains by itself, to show what it has gained.
 
     Returns:

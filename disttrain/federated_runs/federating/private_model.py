@@ -1,4 +1,8 @@
-"""A federated site whose local steps are DP-SGD. Opacus samples, clips and adds the noise, and ``Privacy`` keeps the budget."""
+"""A federated site whose local steps are DP-SGD. Opacus samples, clips and adds the noise, and ``Privacy`` keeps the budget.
+
+ε rests on one assumption: a further row changes no other row's gradient. In a batch, much can break that: a mean over tokens, a
+contrastive loss, mixup, padding, or a router of experts. So every row has a pass of its own.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -53,25 +57,20 @@ class PrivateSiteModel(SiteModel):
 
     @contextmanager
     def hooked(self) -> Iterator[None]:
-        """Context in which the module computes a gradient for each sample."""
+        """Context in which Opacus keeps its attributes on the trained parameters."""
         try:
-            from opacus import GradSampleModule
+            import opacus  # noqa: F401
         except ImportError:
             raise needs_extra("privacy", "federate(privacy=...)") from None
         try:
-            wrapper = GradSampleModule(self.module)
-        except (NotImplementedError, ValueError) as error:
-            raise UserError(f"federate(privacy=...): Opacus cannot follow this model: {error}") from None
-        try:
-            self._gradients_of_samples(
-                torch.arange(3, device="cpu") % self.data[0].size
-            )  # shows a model's mistake before the run
-            wrapper.zero_grad(set_to_none=True)
+            self._gradients_of_samples(torch.arange(1, device="cpu"))  # shows a model's mistake before the run
             rows = self.data[0].size
             self._optimizer, self._sampler = self._privacy.for_steps(self.module, rows, self._section.batch_size, self._steps)
             yield
         finally:
-            wrapper.to_standard_module()
+            for parameter in self._trained.values():
+                for name in ("grad_sample", "summed_grad"):
+                    vars(parameter).pop(name, None)
 
     def _seed(self, key: int) -> None:
         """Leaves the generators as ``Privacy`` has made them: the run's keys are known to all."""
@@ -81,7 +80,7 @@ class PrivateSiteModel(SiteModel):
         passes, losses = drawn.split(self._section.micro_batch_size or max(1, len(drawn))), []
         for number, each in enumerate(passes, 1):
             self._optimizer.zero_grad(set_to_none=True)
-            losses.append(self._gradients_of_samples(each) * len(each))
+            losses.append(self._gradients_of_samples(each))
             self._optimizer.signal_skip_step(number < len(passes))
             self._optimizer.step()  # its rate is 0: it only clips, adds the noise, and counts the step
         gradient = self._collected(self._parameters)
@@ -89,17 +88,20 @@ class PrivateSiteModel(SiteModel):
         return torch.stack(losses).sum() / self._section.batch_size, gradient
 
     def _gradients_of_samples(self, samples: Tensor) -> Tensor:
-        """Returns the mean loss, and leaves each sample's gradient in the parameters' ``grad_sample``."""
-        loss = torch.zeros((), device="cpu")
-        if len(samples):
-            loss, count = self._forward(0, samples, 0)
-            # A mean over tokens would scale one sample's gradient by the lengths of the others.
-            (loss * (count / len(samples))).backward()  # type: ignore[no-untyped-call]
-        parameter: Any
-        for name, parameter in self._trained.items():
-            if parameter.grad_sample is None:
-                parameter.grad_sample = parameter.new_zeros(len(samples), *parameter.shape)
-            elif not isinstance(parameter.grad_sample, Tensor) or len(parameter.grad_sample) != len(samples):
-                raise UserError(f"federate(privacy=...): Opacus finds no gradient of {name} for each sample: call the model once "
-                                "in the loss, with the batch as every layer's first axis, or freeze that parameter")  # fmt: skip
-        return loss.detach().float().cpu()
+        """Returns the sum of the losses, and leaves each sample's gradient in the parameters' ``grad_sample``."""
+        parameters: list[Any] = list(self._trained.values())
+        for parameter in parameters:
+            parameter.grad_sample = parameter.new_zeros(len(samples), *parameter.shape)
+        total = torch.zeros((), device=self._device)
+        for number in range(len(samples)):
+            self.on_pass(False)
+            self.module.zero_grad()
+            loss, count = self._forward(0, samples[number : number + 1], 0)
+            if not count:  # a mean of nothing is NaN
+                continue
+            (loss * count).backward()  # type: ignore[no-untyped-call]
+            total += loss.detach()
+            used = [each for each in parameters if each.grad is not None]
+            torch._foreach_copy_([each.grad_sample[number] for each in used], [each.grad.to_dense() for each in used])
+        self.module.zero_grad()
+        return total.cpu()

@@ -2,6 +2,7 @@
 
 import json
 import math
+import random
 import struct
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from opacus import PrivacyEngine
@@ -150,6 +152,7 @@ def test_a_site_sends_nothing_but_its_noisy_updates_and_learns_with_a_site_witho
         other.result()
     assert torch.equal(north.weights, torch.nn.utils.parameters_to_vector(south.parameters()))
     assert loss_of(south, north.data) < 3  # it begins at 4
+    assert not south.peak.any()
     assert north.privacy.spent == pytest.approx(north.engine.get_epsilon(DELTA))
 
     objects = stored(study)
@@ -201,6 +204,24 @@ def test_equal_seeds_give_other_batches_and_other_noise(line, is_guarded, monkey
     second.step(first.data[:8])
     expected = math.sqrt(2) * 0.1 * 2.0 / first.optimizer.expected_batch_size
     assert float((first.weights - second.weights).std()) == pytest.approx(expected * is_guarded, rel=0.1)
+
+
+def test_a_seed_in_the_loop_decides_neither_augmentation_nor_dropout(line, monkeypatch):
+    loop, drawn, get = Loop().guarded(line), [], TensorDataset.__getitem__
+
+    def augmented(data, index):
+        drawn.extend([float(torch.rand(1, dtype=torch.float64)), random.random(), np.random.rand()])
+        return get(data, index)
+
+    monkeypatch.setattr(TensorDataset, "__getitem__", augmented)
+    next(loop.module.children()).register_forward_pre_hook(lambda *_: drawn.append(float(torch.rand(1, dtype=torch.float64))))
+    for _ in range(2):
+        for seed in (torch.manual_seed, random.seed, np.random.seed):
+            seed(0)
+        batch = loop.draw()
+        torch.manual_seed(0)
+        loop.step(batch)
+    assert len(set(drawn)) == len(drawn) > 100
 
 
 @pytest.mark.parametrize("options", [{}, {"clipping": "per_layer", "max_grad_norm": [1.0] * 6}])

@@ -59,22 +59,38 @@ def test_without_noise_the_sum_is_exact(tmp_path, monkeypatch):
     with model.hooked():
         model._sampler = [[3, 5, 8]]
         torch.testing.assert_close(8 * model.gradient(0, torch.arange(8), 0)[1], clipped_by_hand([3, 5, 8]))
-    assert not model.module.head._forward_hooks
+    assert not vars(model.module.head.weight)
 
 
 def test_the_runs_keys_decide_neither_samples_nor_noise(tmp_path):
     model, _ = private_model(tmp_path)
     with model.hooked():
-        sizes = []
-        model.module.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
-        gradients = [torch.manual_seed(0) and model.gradient(0, torch.arange(8), 0)[1] for _ in range(20)]
+        sizes, gradients = [], []
+        model.module.register_forward_pre_hook(lambda _, inputs: sizes.append(sizes.pop() + len(inputs[0])))
+        for _ in range(20):
+            sizes.append(0)
+            torch.manual_seed(0)
+            gradients.append(model.gradient(0, torch.arange(8), 0)[1])
     assert len(set(sizes)) > 2
     assert not torch.equal(*gradients[:2])
 
 
-def test_weights_of_classes_do_not_let_one_row_change_the_sum_by_more_than_its_norm(tmp_path, monkeypatch):
+def over_tokens_without_a_count(model, batch):
+    tokens = torch.tensor([1.0, 1.0, 1000.0])[batch[1]]
+    return (F.cross_entropy(model(batch[0]), batch[1], reduction="none") * tokens).sum() / tokens.sum()
+
+
+def centred_in_the_batch(model, batch):
+    images = batch[0] + 1000 * (batch[1] == 2)[:, None, None, None]
+    return F.cross_entropy(model(images - images.mean() / 2), batch[1])
+
+
+@pytest.mark.parametrize(
+    "loss", [torch.nn.CrossEntropyLoss(torch.tensor([1.0, 1.0, 1000.0])), over_tokens_without_a_count, centred_in_the_batch]
+)
+def test_no_loss_lets_one_row_change_the_sum_by_more_than_its_norm(tmp_path, monkeypatch, loss):
     monkeypatch.setattr("opacus.optimizers.optimizer._generate_noise", lambda reference, **_: torch.zeros_like(reference))
-    model, _ = private_model(tmp_path, loss=torch.nn.CrossEntropyLoss(torch.tensor([1.0, 1.0, 1000.0])))
+    model, _ = private_model(tmp_path, loss=loss)
     labels, sums = images_of("east").tensors[1], []
     light, heavy = (labels < 2).nonzero()[:, 0].tolist(), (labels == 2).nonzero()[0].tolist()
     with model.hooked():
@@ -100,7 +116,6 @@ def without_running_statistics():
         ({"algorithm": {"name": "scaffold"}}, "fedavg and its variants"),
         ({"ordering": {"name": "curriculum"}}, "curriculum"),
         ({"epsilon": 1e-3}, "allows no 50 further steps"),
-        ({"loss": lambda model, batch: model(batch[0][:1]).sum()}, "for each sample"),
     ],
 )
 def test_what_would_break_the_bound_is_refused(tmp_path, arguments, message):
