@@ -29,6 +29,8 @@ from disttrain.tasks.data.base import UNSCORED
 Loss = Callable[[Any, Any], Any]
 COUNT = "count"
 """The key under which a loss says over how many tokens or samples it is the mean."""
+MEANS = ("loss", "accuracy")
+"""The numbers of a loss's dict that may be averaged over batches. Of any other, such as F1, that mean could be wrong."""
 HOW_IT_IS_CALLED = "federate() calls loss(model, batch). Only a loss of torch, or an nn.Module, gets outputs and targets"
 
 
@@ -165,7 +167,8 @@ class UserData(SiteData):
             self.warnings.add('the loss has a "count" of 0 for all held-out samples, so nothing is validated: hold out others')
             return {}
         measured = {name: total / counts[name] for name, total in sums.items()}
-        if len(pieces) > 1 and not are_means and (names := [name for name in measured if name != "loss"]):
+        if len(pieces) > 1 and not are_means and (names := [name for name in measured if name not in MEANS]):
+            measured = {name: value for name, value in measured.items() if name in MEANS}
             measured |= self._in_one_pass(names, pieces[0], device, is_limited)
         if self._metrics is not None:
             measured |= self._checked(self._metrics(collected), measured)
@@ -187,8 +190,8 @@ class UserData(SiteData):
                 return {name: float(value) for name, value in numbers.items()}
             except (RuntimeError, ValueError) as error:  # such as a lack of memory, or samples that cannot be stacked
                 self._obstacle = f"one pass over all held-out samples has failed with {type(error).__name__}"
-        self.warnings.add(f"validation records the mean over batches of {listed(names)}, because {self._obstacle}. That is right "
-                          f"for an accuracy, and wrong for F1 or AUROC: for such, {USE_METRICS}")  # fmt: skip
+        self.warnings.add(f"validation does not record {listed(names)}, because {self._obstacle}, and a mean over batches could "
+                          f"be wrong: {USE_METRICS}")  # fmt: skip
         return {}
 
     def _obstacle_to_one_pass(self, piece: Tensor, device: torch.device) -> str:

@@ -60,13 +60,14 @@ def test_the_numbers_of_a_loss_are_those_of_all_held_out_samples_also_if_they_ar
     ("overrides", "most_bytes", "reason"),
     [(["federated.micro_batch_size=2"], 2**20, "limits a pass"), ([], 500, "might not fit into memory")],
 )
-def test_numbers_that_can_only_be_means_over_batches_are_named_once(overrides, most_bytes, reason, monkeypatch, caplog):
+def test_no_mean_over_batches_is_recorded_but_the_accuracy(overrides, most_bytes, reason, monkeypatch, caplog):
     def loss(model, batch):
-        return {"loss": F.cross_entropy(model(batch[0]), batch[1]), "batch": len(batch[1])}
+        return with_numbers(model, batch) | {"accuracy": (model(batch[0]).argmax(1) == batch[1]).float().mean()}
 
     monkeypatch.setattr(user_data, "MOST_PASS_BYTES", most_bytes)
-    assert validated(*overrides, loss=loss)[1] == {"batch": pytest.approx(17 / 9)}
-    assert caplog.text.count("validation records the mean over batches of batch, because") == 1
+    model, metrics = validated(*overrides, loss=loss)
+    assert metrics == {"accuracy": pytest.approx(float(loss(model, images_of("east", True).tensors)["accuracy"]))}
+    assert caplog.text.count("validation does not record f1, spread, because") == 1
     assert reason in caplog.text
 
 
@@ -76,7 +77,7 @@ def test_a_pass_over_all_samples_that_fails_does_not_end_the_run(caplog):
             raise torch.OutOfMemoryError
         return with_numbers(model, batch)
 
-    assert validated(loss=loss)[1]["spread"] > 0
+    assert validated(loss=loss)[1] == {}
     assert "has failed with OutOfMemoryError" in caplog.text
 
 
