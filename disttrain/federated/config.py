@@ -34,6 +34,7 @@ from disttrain.federated.participation import (
 )
 from disttrain.federated.work import AlgorithmConfig, Clients, Count, RoundsConfig
 from disttrain.hub.averaging.robust_means import MeanConfig
+from disttrain.hub.protocol.rules import FEWEST_IN_A_MEAN
 from disttrain.optim import OptimizerConfig
 
 UNEQUAL = 1.25
@@ -58,12 +59,13 @@ class FederatedConfig(RoundsConfig):
     algorithms count clients alike. auto: rows under `disttrain.federate`, and otherwise paper."""
     personal: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """Parameters and buffers that each site trains and keeps for itself: names, or patterns such as "head.*"."""
-    buffers: Literal["average", "local"] = "average"
-    """What becomes of the buffers that training changes, such as BatchNorm's running statistics. average: the server averages
-    floats by rows, and takes an integer buffer from the sites that have changed it. local: each site keeps its own."""
+    buffers: Literal["statistics", "average", "local"] = "statistics"
+    """Which of the buffers that training changes are merged. Each site keeps its own of the others. statistics: running
+    statistics, such as BatchNorm's, and those that `moving` names. average: also all others that `disttrain.federate` finds,
+    even if they hold a site's rows. local: none."""
     moving: tuple[Annotated[str, Field(min_length=1)], ...] | None = ()
-    """Frozen weights and buffers that training changes, and that are merged: names, or patterns such as "teacher.*".
-    `disttrain.federate` finds those itself that the first pass changes. null: it does not, as in runs of 0.3.0."""
+    """Further buffers and frozen weights that training changes, and that are merged: names, or patterns such as "teacher.*".
+    `disttrain.federate` itself finds the frozen weights that the first pass changes. null: it does not, as in runs of 0.3.0."""
     micro_batch_size: Count | None = None
     """The most samples in one forward pass of one process. Gradients of a larger batch are accumulated. Sites may differ in it.
     null: a process computes its part of the batch at once."""
@@ -85,6 +87,9 @@ class FederatedConfig(RoundsConfig):
     """How long clients take to answer, in virtual time."""
     min_completion: float = Field(0.0, ge=0, le=1)
     """The share of the cohort that must answer. With fewer answers, a simulated round changes nothing, and a real one waits."""
+    min_sites: Count = FEWEST_IN_A_MEAN
+    """The fewest real sites in any mean that sites get. A round with fewer waits. From a mean of two, each site can work out the
+    other's update. A simulation has nothing to hide, and never waits."""
     decentralized: DecentralizedConfig | None = None
     """Settings of a run without a server: {} uses every default. null: there is a server."""
     engine: Literal["auto", "serial", "batched", "ray"] = "auto"
@@ -198,6 +203,11 @@ class FederatedConfig(RoundsConfig):
     def quorum(self) -> int:
         """The number of finite replies that a round needs."""
         return max(1, math.ceil(round(self.min_completion * self.cohort_size, 9)))
+
+    @property
+    def hides_sites(self) -> bool:
+        """Whether real sites must never get one site's vector as a mean."""
+        return self.min_sites > 1
 
     @property
     def client_vectors(self) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 A model has up to three vectors::
 
     x            the trained parameters that all sites share. The algorithm sees only this one
-    statistics   the buffers and frozen weights that training changes, such as BatchNorm's running statistics or a teacher. Under
+    statistics   the buffers and frozen weights that are merged, such as BatchNorm's running statistics or a teacher. Under
                  every algorithm, the server averages the floats by the sites' rows, and merges integers by `integer_state.py`
     personal     the parameters and buffers that a site keeps to itself. They are part of its state, and are never sent
 

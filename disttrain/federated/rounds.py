@@ -193,7 +193,10 @@ class Federation:
         change: the last payload of the downlink, if ``federated.down`` compresses.
         totals: the cost of all rounds so far.
         loss: the last round's mean loss, over the clients used and their batches before each local step; may be NaN.
+        hides_clients: see :class:`Plan`. It is for real sites and their simulation.
     """
+
+    hides_clients = False
 
     def __init__(
         self,
@@ -249,7 +252,8 @@ class Federation:
     def plan(self, number: int) -> Plan:
         by_samples = not self.config.participation.counts_samples
         lr, layout = self._lr(number), self.layout if self.config.optimizer else None
-        return Plan(self.config, len(self.clients), self._seed, number, lr, by_samples, self.unit_of_weight, layout)
+        plan = Plan(self.config, len(self.clients), self._seed, number, lr, by_samples, self.unit_of_weight, layout)
+        return replace(plan, hides_clients=self.hides_clients)
 
     def step(self) -> Counts:
         plan = self.plan(self.round)

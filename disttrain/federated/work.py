@@ -99,6 +99,7 @@ class Plan:
     by_samples: bool = True  # whether replies are weighted by samples; not if the selection of clients already is
     unit_of_weight: float | None = None  # if set, all algorithms weigh a client by its number of samples, divided by this
     layout: ModelLayout | None = None  # an optimizer needs it
+    hides_clients: bool = False  # whether no mean may be of only a few, so that all should send the same vectors
 
     @property
     def steps(self) -> int:

@@ -166,6 +166,16 @@ def with_only_statistics(tree: Stored, fresh: Fresh = None) -> Stored:
     return tree | {"federated": {"moving": None} | section}
 
 
+def federated_of_0_5(tree: Stored) -> Stored:
+    """A real round could have one site, and ``federate`` merged every buffer that changes."""
+    section = tree.get("federated")
+    return tree | {"federated": {"min_sites": 1, "buffers": "average"} | section} if isinstance(section, dict) else tree
+
+
+def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
+    return federated_of_0_5(tree)
+
+
 def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:
     """Sites that have their keys keep them. One that is only invited gets today's."""
     revoked = {*map(str, members.get("revoked", ()))}
@@ -208,7 +218,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 10): (11, _with_the_papers_fedamd),
     (CONFIG, 11): (12, with_only_statistics),  # it also lacks checkpoint.best_is, optimizer_kind and an imported adamw_lr
     (CONFIG, 12): (13, _unchanged),  # its version follows that of the checkpoint
-    (CONFIG, 13): (14, _unchanged),
+    (CONFIG, 13): (14, _config_of_0_5),
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

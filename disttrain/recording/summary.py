@@ -24,7 +24,7 @@ def _federated_lines(summary: dict[str, Any]) -> list[str]:
     if 0 < summary.get("validating_sites", 0) < summary.get("clients", 0):
         lines.append(f"validated by     {summary['validating_sites']} of {summary['clients']} sites; the others were absent")
     if count := summary.get("lone_rounds"):
-        lines.append(f"one site alone   made {count:,} of the {summary['steps']:,} rounds; see federated.min_completion")
+        lines.append(f"one site alone   made {count:,} of the {summary['steps']:,} rounds; see federated.min_sites")
     if "virtual_seconds" in summary:
         lines.append(f"virtual time     {readable_seconds(summary['virtual_seconds'])}, by the clients' simulated speeds")
     return lines

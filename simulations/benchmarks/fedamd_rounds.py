@@ -70,7 +70,7 @@ def train(row: Row, seed: int) -> list[dict[str, Any]]:
     """Returns a record for every second round."""
     section = {"algorithm": {"name": row.algorithm}, "cohort": 4, "rounds": row.rounds, "local_steps": 8, "clip_norm": 1.0}
     section |= {"batch_size": row.batch_size, "optimizer": {"name": "adamw", "lr": row.lr, "weight_decay": 0.0}}
-    section |= {"micro_batch_size": 16, "clients": len(PACKAGES)}
+    section |= {"micro_batch_size": 16, "clients": len(PACKAGES), "min_sites": 1}  # so each site has its own coin
     torch.manual_seed(seed)
     model, validation = small_pythia.Model(rank=8), [each[:HELD_OUT] for each in sequences()]
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):

@@ -36,7 +36,7 @@ LOOKS = 9
 STUDY = """
 model: {name: gpt, width: 8, layers: 1, heads: 1}
 data: {name: answers, paths: [ours.jsonl], sequence_length: 16}
-federated: {clients: 2, cohort: 2, rounds: 1000000, local_steps: 1, batch_size: 1, lr: 0.01, min_completion: 1}
+federated: {clients: 2, cohort: 2, rounds: 1000000, local_steps: 1, batch_size: 1, lr: 0.01, min_sites: 2}
 training: {validate_every: 50}
 recording: {report: false}
 """

@@ -58,7 +58,8 @@ def test_a_federated_site_says_so(study):
 @pytest.mark.slow
 @pytest.mark.timed  # its large model needs both cores
 def test_a_federated_owner_says_so(study):
-    owner = study.own("model.width=2048", "model.layers=3", "federated.clients=2", "federated.cohort=2", faults=[limit_memory])
+    two_sites = "federated.clients=2", "federated.cohort=2", "federated.min_sites=2"
+    owner = study.own("model.width=2048", "model.layers=3", *two_sites, faults=[limit_memory])
     study.join("east")
     study.join("north")
     assert "disttrain: out of memory (" in ended(owner, 1, seconds=180)

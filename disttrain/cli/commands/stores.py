@@ -48,7 +48,7 @@ def hub(
     serve(listen, folder or Path("runs/hub"), max_disk_bytes, behind, coordinate_runs if coordinate else None)
 
 
-def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers = 1, private: bool = False) -> None:
+def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Workers | None = None, private: bool = False) -> None:
     """Make an empty run on a hub, in a bucket or in a shared folder, and print its join line.
 
     The join line holds the run's address and secret. Scripts join the run with it, and `disttrain train --elastic --hub LINE` can
@@ -57,19 +57,24 @@ def new_run(hub: Annotated[str, Parameter(name="HUB")], /, *, min_workers: Worke
     Args:
         hub: The address that `disttrain hub` prints, s3://BUCKET/PATH, or a folder. Or env:NAME or @FILE that holds one.
         min_workers: The run waits while it has fewer sites. Scripts that divide one data set cut it into this many parts.
+            Default: 1, and 3 for a private run.
         private: Make a run whose sites see only the mean of all updates, and never another site's own. Prints the owner's join
             line, OWNER. The run needs a hub, `disttrain coordinate OWNER`, and `disttrain invite OWNER NAME` for each site. No
             mean then has fewer updates than --min-workers.
     """
     from disttrain.hub.protocol.connection import as_user_errors
     from disttrain.hub.protocol.messages import RunTerms
+    from disttrain.hub.protocol.rules import FEWEST_IN_A_MEAN
     from disttrain.hub.store.joining import new_line, new_private_line, open_store
 
     if private:
-        write_line(new_private_line(hub, min_workers).text())
+        write_line(new_private_line(hub, min_workers or FEWEST_IN_A_MEAN).text())
+        if min_workers is None:
+            logger.info(f"this run trains only while {FEWEST_IN_A_MEAN} sites are there, because a mean of fewer reveals their "
+                        "updates. For two sites that accept this, make another run with --min-workers 2")  # fmt: skip
         return
     line = new_line(hub)
-    if min_workers > 1:
+    if min_workers is not None and min_workers > 1:
         with as_user_errors(), open_store(line) as store:
             store.create("terms", RunTerms(least=min_workers).encode())
     write_line(line.text())

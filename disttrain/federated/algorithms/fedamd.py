@@ -33,6 +33,8 @@ With c = 1 that is SVRG, which adds noise once y is far from x. The correction �
 gradients, and not sums of steps, so any optimizer may make the local steps.
 
 *Constant*: in every round, each client anchors with probability p. *Sequential*: all anchor in every ``period``-th round.
+Between sites, the change of ḡ would reveal the gradients of a round's few anchors. So there, the corrected variant has one coin
+for the whole round.
 
 Clipping applies to the step, y ← y − η_l clip(g), as in SPIDER (arXiv 1807.01695), and not to the gradients of which g is made:
 differences of clipped gradients would neither bound g nor estimate ∇f. Over noisy links the caches are what the server has
@@ -191,10 +193,12 @@ class FedAMD(_AnchorsAndMiners):
 
     name: Literal["fedamd"] = "fedamd"
     probability: float = Field(0.8, gt=0, lt=1)
-    """The probability that a client computes a large batch in a round."""
+    """The probability that a client computes a large batch in a round. Under the corrected variant, sites with their own data all
+    do so in the same rounds, unless federated.min_sites is 1."""
 
     def anchors(self, plan: Plan, clients: Tensor) -> Tensor:
-        keys = random.key(plan.seed, random.Stream.COIN, plan.round, clients)
+        has_one_coin = plan.hides_clients and not self.is_the_papers
+        keys = random.key(plan.seed, random.Stream.COIN, plan.round, torch.zeros_like(clients) if has_one_coin else clients)
         probability = 1.0 if self.with_everybody(plan) else self.probability
         return random.uniform(keys, 1)[:, 0] < probability
 

@@ -139,13 +139,15 @@ def notes_on(layout: ModelLayout) -> dict[str, str]:
     others = [name for name in floats if not layers or not name.endswith(("running_mean", "running_var"))]
     integers = [each.name for each in layout.integers if not each.name.endswith("num_batches_tracked")]
     personal = [each.name for each in layout.personal]
+    has_buffers = any(each.role is None and each.is_saved for each in layout.personal)
+    hint = "; buffers that all must share, such as a codebook, belong in federated.moving" if has_buffers else ""
     return {
         "buffers": f"the running statistics of {layers} layer{'s' * (layers != 1)} are averaged by rows" if layers else "",
         "averaged": f"sites also send {listed(others)}, which training changes without a gradient" if others else "",
         "integers": f"sites also send {listed(integers)}, and all get the values of one that has changed them"
         if integers
         else "",
-        "personal": f"each site keeps its own {listed(personal)}" if personal else "",
+        "personal": f"each site keeps its own {listed(personal)}{hint}" if personal else "",
     }
 
 

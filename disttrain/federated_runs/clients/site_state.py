@@ -1,7 +1,10 @@
 """The tensors of a federated site's module that training changes without a gradient: buffers, and frozen weights.
 
 A trial pass finds them, and ``federated.moving`` names those that begin to change later. They get a place in the model's
-vectors, so they are merged or saved like all else. All other tensors are constants, and each round checks that they still are.
+vectors. All other tensors are constants, and each round checks that they still are.
+
+Running statistics, frozen weights and the named tensors are merged. Any other buffer may hold rows, as a queue of labels does,
+so it is in the vector ``personal``, which never leaves the site.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,9 +19,9 @@ from disttrain.core.dtensors import gathered, reshard, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.federated import FederatedConfig
-from disttrain.federated.model_layout import views_of
+from disttrain.federated.model_layout import ModelLayout, views_of
 from disttrain.federated_runs.clients.checksums import Checksums, is_plain
-from disttrain.federated_runs.clients.first_pass import changed_in_any_process, try_a_pass
+from disttrain.federated_runs.clients.first_pass import FirstPass, changed_in_any_process, try_a_pass
 from disttrain.federated_runs.clients.site_files import (
     layout_of,
     listed,
@@ -30,7 +33,18 @@ from disttrain.federated_runs.clients.site_files import (
 from disttrain.worlds.shard_group import BaseShardGroup
 from disttrain.worlds.shards import placed_like
 
-NAME_THEM = "name such tensors in the study's federated.moving"
+NAME_THEM = "name such tensors in the study's federated.moving, and also in federated.personal if they must stay at their site"
+
+
+def _layout_for(module: nn.Module, section: FederatedConfig, found: FirstPass, carries_all: bool) -> ModelLayout:
+    counters = norm_counters(module)
+    kept = [name for name in found.buffers if name not in counters]
+    if carries_all:
+        merged = [*found.frozen, *counters, *(kept if section.buffers == "average" else ())]
+        return layout_of(module, section, merged, [*kept, *found.unsaved])
+    if section.buffers != "statistics":  # the vectors of stored runs have no place for integers
+        kept = [name for name in kept if module.get_buffer(name).is_floating_point()]
+    return layout_of(module, section, kept=kept)
 
 
 class SiteState:
@@ -38,8 +52,8 @@ class SiteState:
 
     Args:
         make_a_pass: computes one gradient.
-        carries_all: whether all that the trial pass changes is carried. Otherwise only running statistics and the tensors in
-            ``federated.moving`` are merged: an owner who builds the model from a config can make no pass.
+        carries_all: whether the trial pass decides what is merged. Otherwise moving frozen weights must be named too: an owner
+            who builds the model from a config can make no pass.
         is_shared: whether several simulated sites use the module in turn.
         is_private: whether gradients are differentially private.
 
@@ -61,7 +75,7 @@ class SiteState:
     ) -> None:
         self._module = module
         self._group = group
-        self._carries_all = carries_all
+        self._merges_only_statistics = section.moving is None
         self._is_shared = is_shared
         self._is_private = is_private
         self._checksums = Checksums()
@@ -69,10 +83,7 @@ class SiteState:
         self._watches_a_pass = False
         self.found = found = try_a_pass(module, make_a_pass, self._checksums, group, carries_all)
         live = untrained_tensors(module)
-        if carries_all:
-            self.layout = layout_of(module, section, [*found.buffers, *found.frozen, *found.unsaved, *norm_counters(module)])
-        else:
-            self.layout = layout_of(module, section, kept=[name for name in found.buffers if live[name].is_floating_point()])
+        self.layout = _layout_for(module, section, found, carries_all)
         self.entries = [*self.layout.statistics, *(each for each in self.layout.personal if each.role is None)]
         carried = {each.name for each in self.entries}
         self._restarted = {name: live[name].clone() for name in found.buffers if name not in carried}
@@ -80,7 +91,7 @@ class SiteState:
         self._marks = self._checksums.marks(self._watched())
         if section.moving is None and group.is_leader:
             logger.info("note: federated.moving is null, as in runs of 0.3.0, so only running statistics are merged")
-        if is_private and carries_all:
+        if is_private:
             self._refuse_leaks([*found.written, *(name for name in live if name in carried - {*norm_buffers(module)})])
         self._report_the_first_pass()
 
@@ -146,18 +157,13 @@ class SiteState:
         return {name: each for name, each in others.items() if not is_plain(each) or shard_of(each).data_ptr() not in trained}
 
     def check(self) -> None:
-        """Refuses, or warns of, the tensors that have begun to change since the trial pass."""
+        """Refuses the tensors that have begun to change since the trial pass."""
         reshard(self._module)
         now = self._checksums.marks(self._watched())
         changed = changed_in_any_process(self._marks, now, self._group)
         unsaved = unsaved_buffers(self._module)
         moved = [name for name in changed if name not in unsaved and now[name].shape == self._marks[name].shape]
-        if self._carries_all and self._is_private:
-            self._refuse_leaks(moved)
-        if moved and self._carries_all and self._is_shared:
-            raise UserError(f"training has begun to change {listed(moved)} after its first pass, so the simulated sites would "
-                            f"share what real ones do not: {NAME_THEM}, and begin a new run")  # fmt: skip
-        self._warn_of_uncarried(moved)
+        self._refuse_uncarried(moved)
         self._warn_of_caches([*(name for name in changed if name not in moved), *sorted(now.keys() - self._marks.keys())])
         parameters = self._module.named_parameters()
         unfrozen = [name for name, each in parameters if each.requires_grad and name not in self._trained]
@@ -173,7 +179,7 @@ class SiteState:
         before = self._checksums.marks(self._trained)
         yield
         written = [name for name, mark in self._checksums.marks(self._trained).items() if mark != before[name]]
-        if self._carries_all and self._is_private:
+        if self._is_private:
             self._refuse_leaks(written)
         self._warn(written, "a forward pass writes {names}, and the next step undoes that, because only gradients move trained "
                             "parameters in a federated run: compute with a changed copy instead")  # fmt: skip
@@ -195,13 +201,18 @@ class SiteState:
         counters = norm_counters(self._module)
         restarted = [name for name in self._restarted if name not in counters]
         self._warn(restarted, f"each round resets {{names}}. To merge them in a new run, {NAME_THEM}")
-        self._warn_of_uncarried([name for name in found.frozen if name not in carried])
+        self._refuse_uncarried([name for name in found.frozen if name not in carried])
         self._warn_of_caches([name for name in found.caches if name not in carried])
 
-    def _warn_of_uncarried(self, names: Sequence[str]) -> None:
-        where = "The simulated sites share these values, unlike real ones" if self._is_shared else "Each site ends with its own"
-        self._warn(names, f"training changes {{names}}, which this run neither merges nor saves. {where}. For a new run, "
-                          f"{NAME_THEM}")  # fmt: skip
+    def _refuse_uncarried(self, names: Sequence[str]) -> None:
+        """A run of 0.3.0 goes on as it has begun."""
+        if self._is_private:
+            self._refuse_leaks(names)
+        problem = "training changes {names}, which this run neither merges nor saves"
+        if names and not self._merges_only_statistics:
+            raise UserError(f"{problem.format(names=listed(names))}: {NAME_THEM}. That needs a new run, whose "
+                            "training.initial_weights may be this one's model")  # fmt: skip
+        self._warn(names, f"{problem}. For a new run, {NAME_THEM}")
 
     def _warn_of_caches(self, names: Sequence[str]) -> None:
         where = "the simulated sites share it" if self._is_shared else "it stays at this site"

@@ -161,7 +161,7 @@ class Owner:
             "sites": ", ".join(self._site_list.names),
             "model": model.line,
             "algorithm": self._settings.description,
-            "rounds": f"with {self._settings.mean} and a quorum of {self._settings.quorum}",
+            "rounds": f"with {self._settings.mean} and a quorum of {server.needed}",
             "weights": self._settings.weighting_note(server.founders_samples),
             **notes_on(layout),
         })  # fmt: skip
@@ -400,7 +400,6 @@ class Owner:
         self._states.keep_only(version, record.number)
         connection.spawn(clean_up, self._run_state, previous, record)
         self._announcer.announce_others(previous, full)
-        self._run_writer.warn_if_few(record)
         self._kept_model.write_if_due()
         return record
 

@@ -64,7 +64,9 @@ def _owners_run(loaded: LoadedConfig, address: HubAddress) -> tuple[RunConfig, R
         earlier = load_config(folder.config).config if folder.config.is_file() else None
         if earlier is not None:
             config = continued(loaded, folder.config)
+        terms.check_means(config)  # only now, because a stored run has its own number
         return config.pinned(earlier), folder, folders.load_owner_line(folder)
+    terms.check_means(config)
     config = config.pinned()
     config.model.check()
     line = new_run(address, 1)

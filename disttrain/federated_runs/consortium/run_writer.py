@@ -8,10 +8,8 @@ from typing import Any
 import torch
 
 from disttrain.config import RunConfig
-from disttrain.core.log import logger
 from disttrain.driver.summary import MEASURED, summary_of
 from disttrain.federated.rounds import Counts
-from disttrain.hub.protocol.messages import Record
 from disttrain.recording.display import Display
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.rounds import RoundsFile
@@ -34,7 +32,6 @@ class RunWriter:
         self.display.unit = unit
         self._recorder = Recorder(folder, self.display, config.model_dump(mode="json"), step)
         self._rounds = RoundsFile(folder)
-        self._has_warned = False
         self.start_clock()
 
     def start_clock(self) -> None:
@@ -64,15 +61,6 @@ class RunWriter:
         """Adds a line to ``rounds.jsonl``. It replaces an earlier line of that round."""
         line = {"round": number, "step": number, "contributors": contributors, **more}
         self._recorder.guard(self._folder.rounds.name, self._rounds.note_federated, line, names)
-
-    def warn_if_few(self, record: Record) -> None:
-        """Warns once that a mean does not hide its sites' updates."""
-        if 0 < (count := len(record.contributions)) <= 2 and record.mean is not None and not self._has_warned:
-            self._has_warned = True
-            what = (
-                "one site's update, which all sites see" if count == 1 else "two sites' updates, so each can work out the other's"
-            )
-            logger.warning(f"round {record.number} has only {what}; the owner's federated.min_completion sets the least number")
 
     def finish(self, step: int, model_name: str, digest: str, totals: Counts, more: Mapping[str, Any]) -> None:
         last = {key: each for key, each in self.last.items() if self.last["step"] == step or not key.startswith(MEASURED)}

@@ -114,11 +114,16 @@ class Server(GivenCohortFederation):
         return {}
 
     @property
+    def needed(self) -> int:
+        """The number of valid replies without which a round changes nothing."""
+        return max(self.config.quorum, self.config.min_sites)
+
+    @property
     def awaited(self) -> int:
         """The number of replies without which the next round does not close."""
         if self.algorithm.meets_everybody and self.round == 0:
             return self.config.clients
-        return max(self.config.quorum, self.config.mean.least_sites)
+        return max(self.needed, self.config.mean.least_sites)
 
     def cohort(self, there: Sequence[int]) -> list[int]:
         """Draws a cohort, as the simulator does if all sites are there. Full participation also takes every later site."""
@@ -136,7 +141,7 @@ class Server(GivenCohortFederation):
         reasons = dict.fromkeys(answers.keys() - complete.keys(), MALFORMED)
         reasons |= self._judge(complete)
         valid = [client for client in complete if client not in reasons]
-        has_quorum = len(answers) >= self.awaited and len(valid) >= self.config.quorum
+        has_quorum = len(answers) >= self.awaited and self._are_enough([complete[client] for client in valid])
 
         # step() takes its inputs from these three attributes.
         self.used = valid if has_quorum else []
@@ -159,6 +164,11 @@ class Server(GivenCohortFederation):
             raise Diverged(f"too few of the sites' updates are sound, up to round {self.round}: mend those sites and give the "
                            "same command again, or begin a run with a smaller federated.lr")  # fmt: skip
         return reasons
+
+    def _are_enough(self, valid: Sequence[SiteReply]) -> bool:
+        """Each vector of the replies makes a mean of its own, and an algorithm may let only some sites send it."""
+        senders = [sum(bool(answer.reply[name].weights) for answer in valid) for name in self.algorithm.replied]
+        return len(valid) >= self.needed and all(count >= self.config.min_sites for count in senders if count)
 
     def _is_complete(self, answer: SiteReply) -> bool:
         """Whether a site has sent one of the algorithm's vectors or more, and its statistics if the model has any."""

@@ -81,6 +81,7 @@ class FederatedSite:
             "data": self._data.description,
             "model": model.line,
             "algorithm": self._section.description,
+            "means": f"each is of at least {self._section.min_sites} of the sites",
             "compute": site_model.description,
             **notes_on(site_model.layout),
         })  # fmt: skip
@@ -232,9 +233,7 @@ class FederatedSite:
         counts = self._worker in record.contributors
         self._totals += Counts(clients_used=int(counts), clients_lost=int(not counts))
         self._run_writer.note_round(number, [0] * counts, {0: self._name})
-        if counts:
-            self._run_writer.warn_if_few(record)
-        else:
+        if not counts:
             reason = private_metrics.restored(self._connection, record).refusal_of(self._worker) or "late"
             logger.warning(f"round {number}: this site's update is {reason}, and is left out")
 
@@ -282,7 +281,9 @@ class FederatedSite:
             return SiteReply({}, Work.of_block(self._problem, plan, clients).ledger)
         before, held = self._state_for(call), self._follower.held
         message = {name: held[name] for name in (*self._sent, *held.keys() & {STATISTICS})}
-        block = Block(clients, message, before, replace(plan, lr=local_lr(self._config, number)))
+        block = Block(
+            clients, message, before, replace(plan, lr=local_lr(self._config, number), hides_clients=section.hides_sites)
+        )
         reply, state, ledger = self._engine.compute(block)
         if state:
             self._states.save(StateVersion(call.round, self._worker), state, {})

@@ -17,7 +17,9 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.settings.paths import Origin, dotted, leaves
 from disttrain.core.versions import CONFIG, migration
+from disttrain.federated.algorithms.fedamd import FedAMD
 from disttrain.federated_runs.simulated.run import UNUSED
+from disttrain.hub.protocol.rules import FEWEST_IN_A_MEAN
 from disttrain.recording.yaml import read_yaml, write_yaml
 from disttrain.tasks.huggingface_files import is_name
 
@@ -80,6 +82,20 @@ def check(loaded: LoadedConfig) -> None:
         raise ConfigError(problems)
 
 
+def check_means(config: RunConfig) -> None:
+    """Raises a UserError if rounds would wait in vain for ``min_sites``."""
+    section = config.federated
+    assert section is not None
+    if (cohort := section.cohort_size) < section.min_sites:
+        seen = "all sites see that one's update" if cohort == 1 else "each site of a pair can work out the other's update"
+        raise UserError(f"a round of this study has {cohort} of the sites, and no mean of fewer than federated.min_sites="
+                        f"{section.min_sites} is given out: raise federated.clients and cohort, or set federated.min_sites="
+                        f"{cohort}" + f", with which {seen}" * (cohort < FEWEST_IN_A_MEAN))  # fmt: skip
+    if section.hides_sites and isinstance(section.algorithm, FedAMD) and section.algorithm.is_the_papers:
+        raise UserError("fedamd with variant=paper divides a round's sites between two means, so that either may be one site's "
+                        "update: use variant=corrected or fedamd_sequential, or allow that by federated.min_sites=1")  # fmt: skip
+
+
 def for_sites(config: RunConfig) -> str:
     """Returns the YAML that the owner publishes."""
     return _yaml(_shared(config.model_dump(mode="json")))
@@ -115,6 +131,8 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
     if isinstance(section := tree.get("federated"), dict) and "moving" not in section:  # a run that 0.3.0 has begun
         tree = migration("steps").with_only_statistics(tree)
+    if isinstance(section, dict) and "min_sites" not in section:  # one that 0.5.0 has begun
+        tree = migration("steps").federated_of_0_5(tree)
     fixed = [key for key in named if key not in SITES_OWN and (_is_in(key, FIXED) or key == "training")]
     if fixed:  # the section training has fixed keys too
         raise UserError(f"{fixed[0]} {OWNER_DECIDES}: leave it out")

@@ -67,7 +67,9 @@ class SitesRun(FederatedRun):
         self._units_per_sample = model.data[0].units_per_sample
         data, sizes = "; ".join(each.description for each in model.data), [each.size for each in model.data]
         self._announce_setup(data, f"one for each of {', '.join(self._names)}", len(model.first["x"]), sizes)
-        return self._one_after_another(model, Federation if self._recorded is None else GivenCohortFederation)
+        federation = self._one_after_another(model, Federation if self._recorded is None else GivenCohortFederation)
+        federation.hides_clients = self._section.hides_sites
+        return federation
 
     def step(self) -> int:
         if self._recorded is not None and isinstance(self.federation, GivenCohortFederation):

@@ -9,8 +9,6 @@ STEPS_BETWEEN_REFUSALS = 100
 """The fewest steps between two warnings of one worker's refused updates. A faulty site has several in flight."""
 WORTH_A_COORDINATOR = 1.5
 """A coordinator is suggested once a site downloads this many times the bytes that a mean would take."""
-FEWEST_TO_HIDE = 3
-"""From a mean of fewer updates, a member can work out another site's."""
 
 
 class RoundAnnouncer:
@@ -28,7 +26,7 @@ class RoundAnnouncer:
         self._non_finite: set[int] = set()
         self._late: set[int] = set()
         self._knows_of_coordinators = False
-        self._small_mean_warning = ""
+        self._was_withheld = False
 
     def announce(self, previous: Record, record: Record) -> None:
         assert self._worker is not None
@@ -48,21 +46,17 @@ class RoundAnnouncer:
         self._announce_membership(previous, record)
         self._warn_of_faults(record)
         if self._run_state.is_private and record.mean is not None and not self._run_state.spec.config:
-            self._warn_of_small_mean(record)
+            self._warn_of_withheld_mean(record)
         for worker in record.late.keys() - self._late:
             self._late.add(worker)
             label = self._run_state.label(worker)
             logger.info(f"step {record.step}: {label} has missed a round's deadline; such work goes with its next update")
 
-    def _warn_of_small_mean(self, record: Record) -> None:
-        count, warning = len(record.contributions), ""
-        if record.is_withheld:
-            warning = f"the round has no mean, which needs the sound updates of --min-workers {self._run_state.spec.least}"
-        elif count < FEWEST_TO_HIDE:
-            warning = f"a mean of {count} hides no site's update from the others; `new-run --min-workers 3` prevents such means"
-        if warning and warning != self._small_mean_warning:
-            logger.warning(f"step {record.step}: {warning}")
-        self._small_mean_warning = warning
+    def _warn_of_withheld_mean(self, record: Record) -> None:
+        if record.is_withheld and not self._was_withheld:
+            least = self._run_state.spec.least
+            logger.warning(f"step {record.step}: the round has no mean, which needs the sound updates of --min-workers {least}")
+        self._was_withheld = record.is_withheld
 
     def suggest_coordinator(self, payload_bytes: int, mean_bytes: int) -> None:
         """Suggests a coordinator once, if the sizes of a round without one show that it would save downloads."""

@@ -27,6 +27,8 @@ from disttrain.hub.protocol.messages import (
 )
 from disttrain.hub.protocol.notices import Notices
 
+FEWEST_IN_A_MEAN = 3
+"""The default for private and federated runs. From a mean of fewer updates, a site can work out another's."""
 FEWEST_KEPT, MOST_KEPT = 8, 512
 """Bounds for the number of rounds whose payloads are kept."""
 LOADING_FACTOR = 16

@@ -37,7 +37,7 @@ def new_line(hub: str) -> JoinLine:
         raise UserError(str(error)) from None
 
 
-def new_private_line(hub: str, least: int = 1) -> OwnerLine:
+def new_private_line(hub: str, least: int) -> OwnerLine:
     """Makes an empty private run, whose rounds wait for ``least`` sites. Raises ``UserError`` as :func:`new_line` does."""
     from disttrain.hub.private.owner import new_run
 

@@ -10,7 +10,7 @@ federated:
   weighting: rows       # under every algorithm, a site counts by its number of rows
   clients: 3            # the run begins when so many sites are there
   cohort: 3             # so many are asked in a round
-  min_completion: 0.6   # the quorum: two of the three
+  min_sites: 3          # a round waits for so many. With 2, each site can work out the other's update
   waiting: {name: deadline, seconds: 10m}
   # Sized for the example: a few minutes on two CPU cores. Local steps are SGD, unless
   # `optimizer: {name: adamw, lr: 0.001}` stands in place of lr.

@@ -21,6 +21,7 @@ def section(setting: task.Setting, sites: int = task.SITES) -> dict[str, Any]:
     return {key: getattr(setting, key) for key in ("rounds", "local_steps", "batch_size")} | {
         **(adamw if setting.has_cnn else {"lr": setting.lr}),
         "clients": sites,
+        "min_sites": min(3, sites),
         "cohort": sites,
         "algorithm": {"name": "fedavgm", "beta1": setting.beta1, "server_lr": setting.server_lr},
         "up": COMPRESSORS[setting.bits_up],

@@ -137,7 +137,7 @@ def test_a_coordinator_serves_sites_of_any_number_of_processes(sites):
 
 def test_sharded_sites_take_part_in_a_private_run_with_a_robust_mean(sites, tmp_path):
     with OwnHub("127.0.0.1", tmp_path / "hub") as hub:
-        owner = new_private_line(hub.address)
+        owner = new_private_line(hub.address, 1)
         coordinator = sites.server.Process(target=main, args=(["coordinate", owner.text(), "--mean", "clipped"],), daemon=True)
         coordinator.start()
         for name, size in (("a", 2), ("b", 1), ("c", 2)):

@@ -30,6 +30,7 @@ training: {validate_every: 2}
 recording: {report: false}
 """
 COMPRESSED = ("federated.up.name=sign", "federated.down.name=low_bit")
+TWO_SUFFICE, ONE_SUFFICES = "federated.min_sites=2", "federated.min_sites=1"
 CRASHED = 9
 
 

@@ -73,7 +73,7 @@ def test_one_run_through_an_outage_of_six_minutes_and_restarts_of_owner_and_hub(
     for number, name in enumerate(NAMES):
         (them.lab.folder / f"{name}.jsonl").write_text(rows_of(number))
     (them.lab.folder / "study.yaml").write_text(TINY)
-    settings = ("federated.algorithm.name=fedamd", "federated.rounds=80", "federated.min_completion=0.6", "federated.lr=0.01")
+    settings = ("federated.algorithm.name=fedamd", "federated.rounds=80", "federated.min_sites=2", "federated.lr=0.01")
     owning, joined = them.own(*settings, *COMPRESSED), [them.join(site) for site in them.sites]
     await_rounds(2)
     them.sites[1].cut()

@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 from safetensors.torch import load_file
 
 from disttrain.federated.divergence import ROUNDS, DivergenceDetector
-from tests.federated_runs.consortium.study import NAMES, answering, ended
+from tests.federated_runs.consortium.study import NAMES, ONE_SUFFICES, answering, ended
 from tests.waiting import wait_until
 
 slow = pytest.mark.slow
@@ -105,7 +105,7 @@ def test_neither_one_sites_loss_nor_its_full_disk_ends_anything(study):
 
 
 def test_absent_sites_are_not_in_the_loss_and_lone_rounds_are_told(study):
-    owner, east = study.own("federated.rounds=8"), study.join("east")
+    owner, east = study.own("federated.rounds=8", ONE_SUFFICES), study.join("east")
     others = [study.join(name, faults=[study.hold(4)]) for name in NAMES[1:]]
     wait_until(lambda: len(study.rounds) == 3, 60)
     for name in NAMES[1:]:

@@ -103,7 +103,7 @@ def test_the_result_reaches_the_owners_folder_if_the_hub_has_no_room_for_it(stud
 
 
 def test_status_has_the_summarys_validation_loss_without_a_revoked_site(study):
-    owner = study.own("federated.min_completion=0.6")
+    owner = study.own("federated.min_sites=2")
     sites = [study.join("east"), study.join("south")]
     study.join("north", faults=[study.hold(4)])
     wait_until(lambda: len(study.rounds) == 3)

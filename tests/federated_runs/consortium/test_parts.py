@@ -217,10 +217,22 @@ def reply_of(**parts):
     return SiteReply(reply, work(Quadratics(1, 2), [0]).ledger)
 
 
-def server_of(statistics=()):
+def server_of(statistics=(), **section):
     layout = ModelLayout(shared=(TensorEntry(name="x", shape=(2,)),), statistics=statistics)
-    config = RunConfig.model_validate_json('{"federated": {"clients": 2, "cohort": 2}}')
+    config = RunConfig.model_validate_json(json.dumps({"federated": section or {"clients": 2, "cohort": 2, "min_sites": 1}}))
     return Server(config, layout, {name: torch.ones(2) for name in layout.entries})
+
+
+@pytest.mark.parametrize(
+    ("anchors", "broken", "is_given_out"),
+    [(3, 0, True), (0, 0, True), (1, 0, False), (2, 0, False), (3, 1, False), (0, 2, False)],
+)
+def test_neither_of_fedamds_means_has_fewer_than_three_sites(anchors, broken, is_given_out):
+    server = server_of(clients=4, cohort=4, algorithm={"name": "fedamd"})
+    deltas = [float("nan")] * broken + [0.01] * (4 - broken)
+    server.take({n: reply_of(delta=(each, 1), change=(0.01, n < anchors)) for n, each in enumerate(deltas)}, range(4))
+    assert server.held["x"].tolist() == pytest.approx([1 + 0.01 * is_given_out] * 2)
+    assert server.held["mean_cache"].tolist() == pytest.approx([0.01 * anchors / 4 * is_given_out] * 2)
 
 
 def test_a_site_that_hides_its_size_counts_as_one_of_the_mean_size_also_beside_a_later_site():

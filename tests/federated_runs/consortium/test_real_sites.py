@@ -12,7 +12,17 @@ from disttrain.core import random
 from disttrain.recording.report.page import render, site_table
 from disttrain.recording.report.reading import read_run
 from tests.federated_runs.consortium.algorithms import BUILT_IN, SETTINGS
-from tests.federated_runs.consortium.study import COMPRESSED, CRASHED, NAMES, answering, crash_at, ended, finish
+from tests.federated_runs.consortium.study import (
+    COMPRESSED,
+    CRASHED,
+    NAMES,
+    ONE_SUFFICES,
+    TWO_SUFFICE,
+    answering,
+    crash_at,
+    ended,
+    finish,
+)
 from tests.waiting import wait_until
 
 slow = pytest.mark.slow
@@ -21,7 +31,7 @@ slow = pytest.mark.slow
 @slow
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_every_algorithm_gives_the_simulations_weights(study, name):
-    owner = study.own(f"federated.algorithm.name={name}", "federated.cohort=2", *SETTINGS.get(name, []))
+    owner = study.own(f"federated.algorithm.name={name}", "federated.cohort=2", TWO_SUFFICE, *SETTINGS.get(name, []))
     finish(owner, *map(study.join, reversed(NAMES)))
     study.simulate()
     study.assert_one_model(*NAMES)
@@ -34,6 +44,7 @@ def test_compressed_fedamd_equals_its_simulation_and_each_sees_its_figures(study
     told, *_, said = finish(owner, study.join("south"), study.join("north"), study.join("east", "--alone"))
     study.simulate()
     study.assert_one_model(*NAMES)
+    assert [sorted(each) for each in study.rounds] == [[0, 1, 2]] * 5
     assert study.owner.text() in told
     assert not [path for path in study.folder.glob("owner/runs/**/*.*") if study.owner.text().encode() in path.read_bytes()]
     losses = [study.summary(name)["validation_loss"] for name in NAMES]
@@ -67,7 +78,7 @@ def test_crashes_of_owner_and_site_lose_no_state(study, is_after):
 
 def test_a_site_that_comes_back_with_other_rows_is_noticed_and_one_with_another_model_is_told_where(study):
     settings = "federated.algorithm.name=scaffold", "federated.weighting=rows", "federated.min_completion=1"
-    owner = study.own(*settings, "federated.clients=2", "federated.cohort=2", "federated.rounds=3")
+    owner = study.own(*settings, "federated.clients=2", "federated.cohort=2", TWO_SUFFICE, "federated.rounds=3")
     east, north = study.join("east", faults=[partial(crash_at, "round/2/from/", False)]), study.join("north")
     ended(east, CRASHED)
     assert "has the shape [" in ended(study.join("east", "model.width=32"), 2)
@@ -78,6 +89,28 @@ def test_a_site_that_comes_back_with_other_rows_is_noticed_and_one_with_another_
     assert told.count("has other data than before") == told.count("site east has other data") == 1
 
 
+@pytest.mark.parametrize(
+    ("settings", "cure"),
+    [
+        (["federated.cohort=2"], "set federated.min_sites=2, with which each site of a pair can work out"),
+        (["federated.algorithm={name: fedamd, variant: paper}"], "federated.min_sites=1"),
+    ],
+)
+def test_a_study_with_means_of_fewer_than_three_is_refused_at_once(study, settings, cure):
+    assert cure in ended(study.own(*settings), 2)
+    assert not (study.folder / "owner/runs").exists()
+
+
+@slow
+def test_two_of_three_sites_get_no_mean_and_wait_for_the_third(study):
+    owner = study.own("federated.waiting={name: deadline, seconds: 1s}", "launch.timeout=9s")
+    east, *others = study.join("east", faults=[partial(crash_at, "round/3/from/", False)]), *map(study.join, NAMES[1:])
+    ended(east, CRASHED)
+    wait_until(lambda: "round 3 needs 3 of the sites" in owner.errors_so_far(), 60)
+    finish(study.join("east"), owner, *others)
+    assert [sorted(each) for each in study.rounds] == [[0, 1, 2]] * 5
+
+
 def spoiled(round, answer):
     for part in answer.reply.values():
         part.values.mul_({2: math.nan, 3: 1e4}.get(round, 1))
@@ -85,7 +118,8 @@ def spoiled(round, answer):
 
 @slow
 def test_a_broken_and_a_late_site_keep_their_states_and_the_run_is_repeated(study):
-    owner = study.own("federated.algorithm.name=feddyn", "federated.rounds=8", "federated.waiting={name: deadline, seconds: 3s}")
+    deadline = "federated.waiting={name: deadline, seconds: 3s}"
+    owner = study.own("federated.algorithm.name=feddyn", "federated.rounds=8", deadline, TWO_SUFFICE)
     sites = (
         study.join("east", faults=[partial(answering, spoiled)]),
         study.join("north", faults=[study.hold(5)]),
@@ -96,7 +130,6 @@ def test_a_broken_and_a_late_site_keep_their_states_and_the_run_is_repeated(stud
     _, east, north, _ = finish(owner, *sites)
     assert [{0, 1, 2} - set(each) for each in study.rounds] == [set(), {0}, {0}, set(), {1}, set(), set(), set()]
     assert "round 2: this site's update is not finite" in east
-    assert "round 2 has only two sites' updates" in north
     assert "round 5: this site's update is late" in north
     study.repeat()
     study.assert_one_model(*NAMES)
@@ -119,7 +152,7 @@ def test_a_site_is_added_and_another_revoked(study):
 
 @slow
 def test_a_dead_cohort_is_drawn_again_and_its_site_gets_the_result_after_the_end(study):
-    owner = study.own("federated.cohort=1", "federated.participation.name=cyclic", "launch.timeout=9s", *COMPRESSED)
+    owner = study.own("federated.cohort=1", ONE_SUFFICES, "federated.participation.name=cyclic", "launch.timeout=9s", *COMPRESSED)
     east = study.join("east", faults=[partial(answering, die)])
     said, *_ = finish(owner, *map(study.join, NAMES[1:]))
     ended(east, -signal.SIGKILL)
@@ -132,7 +165,7 @@ def test_a_dead_cohort_is_drawn_again_and_its_site_gets_the_result_after_the_end
 
 @slow
 def test_a_dead_site_costs_two_short_deadlines(study):
-    owner = study.own("federated.waiting={name: deadline, seconds: 2s}", "federated.min_completion=0.6")
+    owner = study.own("federated.waiting={name: deadline, seconds: 2s}", TWO_SUFFICE)
     study.join("east", faults=[partial(answering, die)])
     said, *_ = finish(owner, *map(study.join, NAMES[1:]))
     assert "step 2: site east is lost: it has missed two deadlines" in said
@@ -184,7 +217,7 @@ def test_mistakes_lose_nothing_and_stop_ends_the_run_with_one_model(study):
 def test_an_owner_who_continues_a_run_of_the_papers_fedamd_keeps_it(study):
     paper = "federated.algorithm={name: fedamd, variant: paper, large_batch: all, step_norm: null, probability: 0.5}"
     for settings in (paper, "federated.algorithm.name=fedamd"):
-        owner = study.own(settings)
+        owner = study.own(settings, ONE_SUFFICES)
         owner.terminate()
         said = ended(owner, 143)
     assert "federated.algorithm.variant stays paper" in said

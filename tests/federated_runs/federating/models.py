@@ -75,6 +75,22 @@ class Smoothing(Plain):
         return super().forward(images - self.level)
 
 
+class Queueing(Plain):
+    """Has BatchNorm, and keeps something of its latest rows in two queues."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm2d(1)
+        self.register_buffer("features", torch.zeros(16))
+        self.register_buffer("labels", torch.full((16,), -1))
+
+    def forward(self, images):
+        if self.training:
+            self.features.copy_(torch.cat([images[:, 0, 0, 0], self.features])[:16])
+            self.labels.copy_(torch.cat([images[:, 0].sum(2).argmax(1), self.labels])[:16])
+        return super().forward(self.norm(images))
+
+
 class Everything(Taught):
     """Has a teacher, BatchNorm, a counter beyond float32's integers, a table, a late flag, and two running levels."""
 

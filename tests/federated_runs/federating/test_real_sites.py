@@ -50,7 +50,7 @@ def test_a_cnn_with_batch_norm_and_adamw_ends_as_one_model_everywhere(sites):
 @slow
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_every_algorithm_gives_the_simulations_weights(sites, name):
-    settings = f"federated.algorithm.name={name}", "federated.cohort=2", "federated.personal=[head.bias]"
+    settings = f"federated.algorithm.name={name}", "federated.cohort=2", "federated.min_sites=2", "federated.personal=[head.bias]"
     finish(sites.own(*settings, *SETTINGS.get(name, [])), *map(sites.site, reversed(NAMES)))
     sites.simulate()
     sites.assert_one_model(*NAMES)
@@ -166,7 +166,7 @@ def spoil_the_statistics(round, answer):
 @slow
 def test_no_mistake_of_one_site_harms_the_others(sites):
     net = partial(with_frozen_weights, 0)
-    owner = sites.own("federated.min_completion=0.6")
+    owner = sites.own("federated.min_sites=2")
     programs = [
         sites.site("east", net=with_weights_that_are_not_finite, faults=[sites.hold(3)]),
         sites.site("north", net=net, faults=[partial(answering, spoil_the_statistics)]),
@@ -194,7 +194,7 @@ def with_a_constant(value):
 
 @slow
 def test_a_tie_waits_for_the_mended_site_and_the_owner_may_fail_before_its_first_state(sites):
-    owner = sites.own("federated.clients=2", "training.initial_weights=first.safetensors")
+    owner = sites.own("federated.clients=2", "federated.min_sites=2", "training.initial_weights=first.safetensors")
     wrong, north = sites.site("east", net=partial(with_a_constant, 1.0)), sites.site("north", net=partial(with_a_constant, 2.0))
     wait_until(lambda: all("have unlike models" in each.errors_so_far() for each in (owner, wrong, north)), 60)
     wrong.terminate()

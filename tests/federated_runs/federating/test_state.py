@@ -25,11 +25,11 @@ from tests.fake_cuda import FakeCuda
 from tests.fake_machine import machine
 from tests.federated_runs.consortium.algorithms import BUILT_IN, SETTINGS
 from tests.federated_runs.consortium.study import COMPRESSED, NAMES, finish
-from tests.federated_runs.federating.models import Everything, Normalizing, Plain, Smoothing, Taught, taught
+from tests.federated_runs.federating.models import Everything, Normalizing, Plain, Queueing, Smoothing, Taught, taught
 from tests.federated_runs.federating.sites import everybodys, images_of, in_a_folder as in_a_folder, simulated, train
 
 pytestmark = pytest.mark.usefixtures("in_a_folder")
-LATE_FLAG = "federated.moving=[is_warm]"
+NAMED = "federated.moving=[is_warm, passes, order, center]"
 
 
 def fedavg_by_hand(model):
@@ -70,11 +70,12 @@ def after_a_round(model):
 
 
 def test_a_flag_stays_set_so_that_a_layer_is_initialised_once(caplog):
-    model = simulated(Normalizing())
+    model = simulated(Normalizing(), "federated.moving=[initialized]")
     assert (int(model.initialized), model.starts) == (1, 1)
     assert load_file("runs/study/model.safetensors")["initialized"].dtype == torch.uint8
     assert model.shift.abs().max() > 0.3  # from the first batch
     assert not [each for each in caplog.records if each.levelname == "WARNING"]
+    assert simulated(Normalizing()).starts == 1  # also if each site keeps its own flag
 
 
 def test_a_teacher_is_averaged_as_by_hand_and_a_frozen_base_is_not_sent(capsys):
@@ -96,14 +97,14 @@ def test_each_simulated_site_has_its_own_non_persistent_buffer(capsys):
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_every_algorithm_carries_counters_tables_and_flags(name):
     settings = f"federated.algorithm.name={name}", *SETTINGS.get(name, []), "federated.rounds=5", "federated.local_steps=1"
-    model = simulated(Everything(), LATE_FLAG, *settings, loss=taught)
+    model = simulated(Everything(), NAMED, *settings, loss=taught)
     assert int(model.passes) - 2**40 == int(model.norm.num_batches_tracked) >= 4
     assert sorted(model.order.tolist()) == [0, 1, 2, 3]
     assert model.is_warm
 
 
 def test_a_compressed_run_resumes_bitwise_and_counts_exactly():
-    settings = LATE_FLAG, *COMPRESSED, "federated.block_size=2"
+    settings = NAMED, *COMPRESSED, "federated.block_size=2"
     whole = simulated(Everything(), *settings, loss=taught)
     simulated(Everything(), *settings, "run.directory=run", "training.stop_after=1", loss=taught)
     resumed = simulated(Everything(), *settings, "run.directory=run", "training.resume=auto", loss=taught)
@@ -113,21 +114,21 @@ def test_a_compressed_run_resumes_bitwise_and_counts_exactly():
 
 def test_a_robust_mean_leaves_integers_whole():
     data = [images_of(name) for name in (*NAMES, *NAMES[:2])]
-    model = simulated(Everything(), LATE_FLAG, "federated.mean.rule=clipped", loss=taught, data=data)
+    model = simulated(Everything(), NAMED, "federated.mean.rule=clipped", loss=taught, data=data)
     assert int(model.passes) == 2**40 + 6
 
 
 def test_on_a_gpu_it_carries_the_same():
-    expected = simulated(Everything(), LATE_FLAG, loss=taught)
+    expected = simulated(Everything(), NAMED, loss=taught)
     with machine(FakeCuda()):
-        model = simulated(Everything(), LATE_FLAG, "training.precision=fp32", loss=taught)
+        model = simulated(Everything(), NAMED, "training.precision=fp32", loss=taught)
         assert model.passes.is_cuda
         got = {name: each.cpu() for name, each in model.state_dict().items()}
     torch.testing.assert_close(got, dict(expected.state_dict()), atol=1e-3, rtol=1e-3)
 
 
 def test_local_buffers_and_a_personal_teacher_stay_at_their_sites():
-    simulated(Everything(), LATE_FLAG, "federated.buffers=local", "federated.personal=[teacher.*]", loss=taught)
+    simulated(Everything(), NAMED, "federated.buffers=local", "federated.personal=[teacher.*]", loss=taught)
     assert load_file("runs/study/model.safetensors").keys() == {"student.weight", "student.bias", "norm.weight", "norm.bias"}
     first, second = (load_file(f"runs/study/model_of_site_{number}.safetensors") for number in range(2))
     assert int(first["passes"]) == int(second["passes"]) == 2**40 + 6
@@ -145,7 +146,7 @@ def test_a_buffer_that_begins_as_infinite_stays_at_its_site():
     module = Plain()
     module.register_buffer("least", torch.tensor(torch.inf))
     module.register_forward_pre_hook(lambda _, inputs: setattr(module, "least", module.least.minimum(inputs[0].min())))
-    assert [each.name for each in site_model(module).layout.personal] == ["least"]
+    assert [each.name for each in site_model(module, moving=["least"]).layout.personal] == ["least"]
 
 
 def test_a_teacher_that_is_too_large_for_a_copy_is_carried_after_its_trial_step(monkeypatch, caplog):
@@ -167,19 +168,34 @@ def test_a_checksum_notices_one_bit_and_another_order():
 # --- what is not carried -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("is_users_own", [True, False])
+@pytest.mark.parametrize(("section", "merged"), [({}, set()), ({"moving": ["labels"]}, {"labels"})])
+def test_only_running_statistics_and_named_buffers_are_merged(is_users_own, section, merged, monkeypatch):
+    monkeypatch.setattr(UserData, "is_users_own", is_users_own)
+    layout = site_model(Queueing(), **section).layout
+    assert {each.name for each in layout.statistics if not each.name.startswith("norm.")} == merged
+    assert {each.name for each in layout.statistics} >= {"norm.running_mean", "norm.running_var"}
+    assert {each.name for each in layout.personal} == {"labels", "features"} - merged
+
+
+def test_a_configs_model_is_refused_until_its_moving_frozen_weights_are_named(monkeypatch):
+    monkeypatch.setattr(UserData, "is_users_own", False)
+    with pytest.raises(UserError, match=r"training changes teacher\.weight, teacher\.bias, .* federated\.moving"):
+        site_model(Taught(), taught)
+    assert len(site_model(Taught(), taught, moving=["teacher.*"]).layout.statistics) == 2
+
+
 def test_a_simulation_refuses_weights_that_begin_to_move_later_until_they_are_named():
-    with pytest.raises(UserError, match=r"begun to change teacher\.weight, teacher\.bias .* federated\.moving"):
+    with pytest.raises(UserError, match=r"training changes teacher\.weight, teacher\.bias, .* federated\.moving"):
         simulated(Taught(waits=1), loss=taught)
     model = simulated(Taught(waits=1), "federated.moving=[teacher.*]", loss=taught)  # the trial pass ends the wait
     torch.testing.assert_close(model.state_dict(), fedavg_by_hand(Taught()).state_dict())
 
 
-def test_a_real_site_warns_once_of_weights_that_begin_to_move_later(caplog):
+def test_a_real_site_stops_before_its_reply_if_weights_begin_to_move_later():
     model = site_model(Taught(waits=1), taught)
-    assert not caplog.text
-    after_a_round(model)
-    after_a_round(model)
-    assert caplog.text.count("training changes teacher.weight, teacher.bias, which this run neither merges nor saves") == 1
+    with pytest.raises(UserError, match=r"training changes teacher\.weight, teacher\.bias, which this run neither merges nor"):
+        after_a_round(model)
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -226,7 +242,7 @@ def test_a_complex_buffer_is_carried_with_its_imaginary_part():
     module = Plain()
     module.register_buffer("phase", torch.zeros(1, dtype=torch.complex64))
     module.register_forward_pre_hook(lambda *_: setattr(module, "phase", module.phase + 1j * module.training))
-    simulated(module)
+    simulated(module, "federated.moving=[phase]")
     assert module.phase.real == 0
     assert module.phase.imag > 1
 
@@ -236,7 +252,7 @@ def test_a_pattern_that_names_no_untrained_tensor_is_refused():
         simulated(Taught(), "federated.moving=[student.*]", loss=taught)
 
 
-# --- runs of 0.3.0 -----------------------------------------------------------------------------------------------------------
+# --- runs of earlier releases ------------------------------------------------------------------------------------------------
 
 
 def test_the_config_of_an_earlier_run_keeps_its_vectors():
@@ -251,15 +267,25 @@ def test_the_config_of_an_earlier_run_keeps_its_vectors():
     assert saved["shared"]["config"]["federated"]["moving"] is None
 
 
+def test_a_run_of_0_5_keeps_its_merged_buffers_and_its_quorum():
+    earlier = dump(RunConfig.model_validate_json('{"federated": {"buffers": "average"}}')).replace("  min_sites: 3\n", "")
+    Path("config.yaml").write_text(earlier.replace(f"format {CONFIG.version}", "format 13"))
+    Path("study.yaml").write_text("federated: {}")
+    for config in (continued(load_config("study.yaml"), Path("config.yaml")), terms.at_a_site(earlier, [])):
+        assert (config.federated.buffers, config.federated.min_sites) == ("average", 1)
+    assert not site_model(Queueing(), buffers="average").layout.personal
+
+
 def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_rest(caplog, monkeypatch):
     def without_the_setting(shared, own):
         del shared["config"]["federated"]["moving"]
         return Snapshot(shared, own)
 
+    of_0_3 = "federated.moving=null", "federated.buffers=average"
     with monkeypatch.context() as earlier:
         earlier.setattr("disttrain.federated_runs.simulated.run.Snapshot", without_the_setting)
         earlier.setattr("disttrain.training.checkpoint.store.CHECKPOINT", Format("checkpoint", 14))
-        simulated(Everything(), "federated.moving=null", "run.directory=run", "training.stop_after=1", loss=taught)
+        simulated(Everything(), *of_0_3, "run.directory=run", "training.stop_after=1", loss=taught)
     simulated(Everything(), "run.directory=run", "training.resume=auto", loss=taught)
     trained = {name for name, each in Everything().named_parameters() if each.requires_grad}
     assert load_file("run/model.safetensors").keys() - trained == {"norm.running_mean", "norm.running_var"}
@@ -272,7 +298,7 @@ def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_
 
 def test_real_sites_end_with_the_whole_state_of_their_simulation(sites):
     code = {"net": Everything, "loss": taught}
-    finish(sites.own(LATE_FLAG, *COMPRESSED), *(sites.site(name, **code) for name in NAMES))
+    finish(sites.own(NAMED, *COMPRESSED), *(sites.site(name, **code) for name in NAMES))
     sites.simulate(**code)
     sites.assert_one_model(*NAMES)
     result = sites.weights("owner")
@@ -281,6 +307,13 @@ def test_real_sites_end_with_the_whole_state_of_their_simulation(sites):
     for name in NAMES:
         returned = sites.weights(name, "returned")
         torch.testing.assert_close({key: returned[key] for key in result}, result, atol=0, rtol=0)
+
+
+def test_a_queue_of_rows_stays_at_its_site(sites):
+    finish(sites.own(), *(sites.site(name, net=Queueing) for name in NAMES))
+    assert not sites.weights("owner").keys() & {"labels", "features"}
+    for name in NAMES:
+        assert torch.isin(sites.weights(name, "returned")["features"], images_of(name).tensors[0]).all()
 
 
 def counting_and_taught(model, batch):
@@ -301,7 +334,7 @@ def with_a_counter():
 @pytest.mark.parametrize("sharding", ["none", "fsdp"])
 def test_a_site_of_two_processes_carries_it_too(sites, sharding):
     code = {"net": with_a_counter, "loss": counting_and_taught}
-    owner = sites.own()
+    owner = sites.own("federated.moving=[passes]")
     both = sites.processes("east", partial(train, sites.line_of("east"), "east", [f"training.sharding={sharding}"], **code))
     finish(*both, owner, *(sites.site(name, **code) for name in NAMES[1:]))
     sites.simulate(**code)

@@ -74,7 +74,9 @@ def simulate(overrides):
     ],
 )
 def test_a_trainer_is_a_site_like_its_model_with_its_data(sites, kind, algorithm, processes):
-    owner = sites.own("federated.clients=2", "federated.batch_size=9", f"federated.algorithm.name={algorithm}")
+    owner = sites.own(
+        "federated.clients=2", "federated.min_sites=2", "federated.batch_size=9", f"federated.algorithm.name={algorithm}"
+    )
     east, north = (partial(train, sites.line_of(name), name, kind) for name in NAMES)
     programs = [*(sites.processes("east", east) if processes > 1 else [sites.run("east", east)]), sites.run("north", north)]
     said, *_, at_north, _ = [ended(each, seconds=240) for each in (*programs, owner)]

@@ -147,14 +147,14 @@ def test_a_run_whose_members_nobody_has_is_not_continued(study):
 
 @pytest.mark.parametrize("content", ["", "[]", "{}", '{"least": 1, "members": {"revoked": [4], "format": 2}}'])
 def test_a_damaged_copy_is_named(study, content):
-    line = new_private_line(study.hub.address)
+    line = new_private_line(study.hub.address, 1)
     OwnersCopy(line.run).path.write_text(content)
     with pytest.raises(UserError, match=r"members/.*json is damaged"):
         invite(line, "north")
 
 
 def test_an_invited_site_hears_of_the_end_and_never_waits_for_ever(study, monkeypatch):
-    line = new_private_line(study.hub.address)  # nobody admits its sites
+    line = new_private_line(study.hub.address, 1)  # nobody admits its sites
     north, south = invite(line, "north"), invite(line, "south")
     monkeypatch.setattr("disttrain.hub.private.invitations.Timeouts", lambda: Timeouts(0.1, 0.1, 0.1))
     with pytest.raises(UserError, match="nobody has admitted this site"):

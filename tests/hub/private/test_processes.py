@@ -45,7 +45,7 @@ def test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again(study
         return process
 
     Path("run.yaml").write_text(CONFIG)
-    owner = command("new-run", study.hub.address, "--private")
+    owner = command("new-run", study.hub.address, "--private", "--min-workers=1")
     store = study.open(JoinLine.parse(owner))
     coordinator = start("-m", "disttrain", "coordinate", owner)
     north = start("-c", SCRIPT, command("invite", owner, "north"), folder="north")

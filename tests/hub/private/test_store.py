@@ -10,12 +10,12 @@ from disttrain.hub.private import keys
 from disttrain.hub.private.invitations import key_file
 from disttrain.hub.private.owner import invite, revoke
 from disttrain.hub.protocol import rules
-from disttrain.hub.protocol.messages import Contribution, Notice, RunSpec
+from disttrain.hub.protocol.messages import Contribution, Notice, RunSpec, RunTerms
 from disttrain.hub.protocol.run_state import new_spec
 from disttrain.hub.store.access import ObjectHeader
 from disttrain.hub.store.base import Damaged, Refused
 from disttrain.hub.store.hub_client import HubStore
-from disttrain.hub.store.joining import new_line, open_store
+from disttrain.hub.store.joining import JoinLine, new_line, open_store
 from disttrain.hub.store.secret import Secret
 from disttrain.hub.store.signing import Signer
 from tests.waiting import wait_until
@@ -192,6 +192,7 @@ def test_the_commands_name_their_mistakes(study, capsys):
         return capsys.readouterr()[bool(code)].strip()
 
     owner = run("new-run", study.hub.address, "--private", code=0)
+    assert RunTerms.decode(study.open(JoinLine.parse(owner)).get("terms")).least == 3
     line = run("invite", owner, "north", code=0)
     for place in ("./folder", "s3://bucket/runs"):
         assert "needs a hub" in run("new-run", place, "--private")
