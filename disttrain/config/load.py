@@ -21,7 +21,7 @@ from pydantic import BaseModel
 from disttrain.config.overrides import import_modules, override
 from disttrain.config.schema import RunConfig
 from disttrain.core.component import classes_at
-from disttrain.core.errors import users_mistakes
+from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger
 from disttrain.core.settings.paths import KeyPath, Origin, difference, dotted, leaves
@@ -36,9 +36,10 @@ from disttrain.core.settings.validation import (
 )
 from disttrain.core.versions import CONFIG, migration
 from disttrain.federated import FederatedConfig
-from disttrain.recording.run_folder import fault_of_directory
+from disttrain.recording.run_folder import RunFolder, fault_of_directory
 from disttrain.recording.shares import read_shares
 from disttrain.recording.yaml import read_yaml, write_yaml
+from disttrain.tasks.data.base import USUAL_LENGTH, TokenTask
 
 STEPS, EPOCHS = ("training", "steps"), ("training", "epochs")
 STAMP = "# written by disttrain {release}, format {format}\n"
@@ -139,7 +140,8 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     Args:
         path: The YAML file.
         overrides: Settings that replace the file's, such as ``optimizer.lr=3e-4``.
-        counts_epochs: Whether ``training.epochs`` is converted to ``training.steps``, for which the data are read.
+        counts_epochs: Whether ``training.epochs`` is converted to ``training.steps``, and a model's size is fitted to the
+            longest row. The data are read for that.
 
     Raises:
         ConfigError: The config has mistakes. The error lists all that were found.
@@ -166,6 +168,9 @@ def load_config(path: str | os.PathLike[str], overrides: Sequence[str] = (), *, 
     config = validate(settings, migration("retired_settings").translate(settings) if is_of_a_stored_run else RunConfig)
     if stored is not None:
         config = _with_stored(settings, config, stored)
+    if counts_epochs and config.fits_the_length and config.model.length_setting is not None:
+        _size_the_model(settings, config, config.model.length_setting)
+        config = validate(settings, type(config))
     if counts_epochs and config.training.epochs is not None and config.federated is None:
         _convert_epochs(settings, config)
         config = validate(settings, type(config))
@@ -247,6 +252,24 @@ def _convert_epochs(settings: Settings, config: RunConfig) -> None:
     settings.notices.append(
         f"training.epochs={epochs:g} is {steps:,} steps, at {batch_size:,} of {num_samples:,} samples in each"
     )
+
+
+def _size_the_model(settings: Settings, config: RunConfig, key: tuple[str, str]) -> None:
+    """Sets the length from which a model's shapes follow, so that a stored config describes the model without its data."""
+    if config.training.initial_weights is not None:
+        weights = Path(config.training.initial_weights)
+        earlier = read_file(RunFolder(weights if weights.is_dir() else weights.parent).config)
+        length = earlier.get(key) or earlier.get(("data", "sequence_length")) or USUAL_LENGTH
+    elif config.training.own_data or config.federated is not None:  # hosts with other rows must build the same model
+        length = USUAL_LENGTH
+    else:
+        try:
+            task = config.build_corpus().task
+        except (UserError, ValueError):  # a command that needs the data reports that
+            return
+        assert isinstance(task, TokenTask)
+        length = task.sequence_length
+    settings.tree[key[0]][key[1]], settings.origins[key] = length, DEFAULT
 
 
 def _fit_the_cohort(settings: Settings) -> None:

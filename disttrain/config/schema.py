@@ -21,6 +21,7 @@ import torch
 from pydantic import Field, ValidationInfo, field_validator
 from torch import nn
 
+from disttrain.config.directions import known_direction
 from disttrain.config.precision import Precision, fastest_on
 from disttrain.config.usual_names import our_setting
 from disttrain.core.component import Config, PathText
@@ -41,6 +42,7 @@ from disttrain.tasks import huggingface_files
 from disttrain.tasks.data import Corpus, DataConfig
 from disttrain.tasks.data.configs import FilesConfig
 from disttrain.tasks.data.partitions import NoneConfig, PartitionConfig
+from disttrain.tasks.data.preferences import AnswersFileConfig
 from disttrain.tasks.data.text import PythonSourceConfig
 from disttrain.tasks.data.tokenizer_files import BYTES
 from disttrain.tasks.models import ModelConfig, PlmConfig
@@ -152,7 +154,7 @@ class CheckpointConfig(Config):
     only."""
     best_is: Literal["lowest", "highest"] | None = None
     """Which value of that metric is the best. null: the lowest of losses, errors and perplexities, and the highest of scores such
-    as accuracy, F1, AUROC, Dice, BLEU, reward and margin. For any other name, the run says which it uses."""
+    as accuracy, F1, AUROC, Dice, BLEU, reward and margin. Any other name needs this setting."""
 
     def check_settings(self) -> None:
         if self.best_is is not None and self.best is None:
@@ -378,11 +380,16 @@ class RunConfig(Config):
         return 1 if self.is_sharded else processes
 
     def check_world(self, world_size: int) -> None:
-        """Raises a UserError unless the strategy and the batch size suit ``world_size`` workers."""
+        """Raises a UserError unless ``world_size`` workers can start: with this strategy, batch size and best metric."""
         if self.federated is not None:
             raise ConfigError(["federated: is for `disttrain federated`: remove it, or use that command"])
         if self.training.epochs is not None:
             raise ConfigError(["training.epochs: only a config's file and its overrides may have it: set training.steps here"])
+        best = self.checkpoint.best
+        if best is not None and self.checkpoint.best_is is None and known_direction(best) is None:
+            raise ConfigError(
+                [f"checkpoint.best_is: the name {best} does not tell which value is the best: set lowest or highest"]
+            )
         with users_mistakes("strategy: "):
             self.workers_strategy.check_world(world_size)
         batch_size, passes = self.training.batch_size, self.training.gradient_accumulation
@@ -430,8 +437,14 @@ class RunConfig(Config):
         return self.model_copy(update={"model": self.model.pinned(None if earlier is None else earlier.model)})
 
     def data_for_model(self) -> DataConfig:
-        """Returns the data's config, with the model's own tokenizer unless it names another."""
-        return self.data.for_model(*self.model.tokenizer_source or (None, None))
+        """Returns the data's config, with the model's own tokenizer unless it names another, and the model's limit."""
+        data = self.data.for_model(*self.model.tokenizer_source or (None, None))
+        return data.within(self.model.most_tokens) if isinstance(data, AnswersFileConfig) and self.fits_the_length else data
+
+    @property
+    def fits_the_length(self) -> bool:
+        """Whether the length of sequences follows from the data's rows."""
+        return isinstance(self.data, AnswersFileConfig) and self.data.sequence_length is None
 
     def build_corpus(self) -> Corpus:
         corpus = self.data_for_model().build(self.training.seed)

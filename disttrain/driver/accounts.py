@@ -27,6 +27,7 @@ class Account:
         name: the name of the strategy that the user has chosen.
         first_step: the step from which bytes and seconds have been counted.
         has_trained: whether this worker ran forward and backward in the step that ended last.
+        loss_factor: a further weight for this step's loss in means, by which its tokens count.
         site_validations: each site's latest validation on its own data, as far as it is known here.
     """
 
@@ -38,6 +39,7 @@ class Account:
         self.interface = interface or InterfaceCounter(None)
         self.first_step = 0
         self.has_trained = False
+        self.loss_factor = 1.0
         self.site_validations: dict[int, dict[str, Any]] = {}
         self._tokens_per_sample = 0.0
 
@@ -64,7 +66,7 @@ class Account:
         balancer = self.attached.balancer
         status = self.attached.status
         if not balancer.has_skipped:
-            status.count(loss, balancer.last_weight, tokens)
+            status.count(loss, balancer.last_weight * self.loss_factor, tokens)
         status.end_step(step, stop, finished, at_once)
         self._after_status(tokens)
         self.has_trained = not balancer.has_skipped and step == self.step

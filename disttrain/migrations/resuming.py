@@ -70,6 +70,8 @@ def _corrections(data: Tree, version: int) -> Iterator[str]:
     """Yields a note for each wrong reading of the ``data`` that was corrected since a checkpoint's ``version``."""
     if version < 6 and data["name"] in ("answers", "preferences") and data.get("tokenizer") != "bytes":
         yield "examples get the special tokens of their tokenizer from now on, so the loss may jump a little"
+    if version < 17 and data["name"] in ("answers", "preferences") and data.get("tokenizer") != "bytes":
+        yield "where a token has spanned a prompt's end and its answer, they are encoded apart from now on"
     if version < 12 and data["name"] == "answers" and data.get("answer") == "completion":
         yield ("if rows are messages with a role and a text, as OpenAssistant's are, this run has learned them as whole texts. "
                "They are conversations from now on, so start such a run anew")  # fmt: skip
@@ -115,6 +117,7 @@ def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
     settings.notices += [notice for notice in stored.notices if notice not in settings.notices]
     _refuse_moving_tensors(config, stored.tree)
     unset = dict(_unset(settings, config, stored.tree, (), _left_out(settings, stored)))
+    unset |= _reading_of_rows(settings, config, stored)
     now = config.model_dump(mode="json")
     differing = {path: value for path, value in unset.items() if value != _at(now, path)}
     for path, value in differing.items():
@@ -125,6 +128,14 @@ def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
         if path[0] in sections:
             _write(settings, now, path, value)
     return bool(differing)
+
+
+def _reading_of_rows(settings: Settings, config: RunConfig, stored: Settings) -> dict[KeyPath, Any]:
+    """Returns the unset settings of ``data`` that hosts with their own data take too, because they name no file or column."""
+    was = stored.get(("data",)) or {}
+    kept = [key for key in was if key == "sequence_length" or (key == "label" and was[key] is None)]
+    is_alike = was.get("name") == config.data.name
+    return {("data", key): was[key] for key in kept if is_alike and not _is_set(settings, ("data", key))}
 
 
 def _left_out(settings: Settings, stored: Settings) -> list[str]:

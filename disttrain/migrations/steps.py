@@ -173,7 +173,25 @@ def federated_of_0_5(tree: Stored) -> Stored:
 
 
 def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
-    return federated_of_0_5(tree)
+    return _with_its_guesses(federated_of_0_5(tree))
+
+
+def assumed_direction(metric: str) -> str:
+    """Returns the direction that was assumed for a metric that is not known. Up to 0.3.0, this was the rule for all."""
+    return "highest" if "accuracy" in metric else "lowest"
+
+
+def _with_its_guesses(tree: Stored) -> Stored:
+    """The direction of an unknown metric was guessed, and a label that may be a class was taken for one."""
+    from disttrain.config.directions import known_direction  # only now, because that package imports torch
+
+    data, checkpoint = tree.get("data"), tree.get("checkpoint")
+    if isinstance(data, dict) and data.get("name") == "answers":
+        tree = tree | {"data": {"label": None} | data}
+    best = checkpoint.get("best") if isinstance(checkpoint, dict) and checkpoint.get("best_is") is None else None
+    if isinstance(best, str) and known_direction(best) is None:
+        tree = tree | {"checkpoint": tree["checkpoint"] | {"best_is": assumed_direction(best)}}
+    return tree
 
 
 def _keys_by_number(members: Stored, fresh: Fresh) -> Stored:

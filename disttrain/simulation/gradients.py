@@ -88,20 +88,26 @@ class WorkerGradients:
         self._generators: list[GeneratorStates] = []  # each worker's state, if the model draws random numbers
         self.method: Method = "loop"
 
-    def __call__(self, inputs: Tensor, targets: Tensor, passes: int = 1, accumulate: bool = False) -> Tensor:
+    def __call__(self, inputs: Tensor, targets: Tensor, divisor: float | Tensor = 1, accumulate: bool = False) -> Tensor:
         """Returns every worker's mean loss ``[N]`` on its batch ``[N, b, ...]``, and writes the gradients into ``replicas.g``.
 
-        For gradient accumulation, ``passes`` is the number of passes in the step, by which losses are divided. With
+        Losses are divided by ``divisor``, a number or ``[N]``. An infinite one gives 0, even for a mean of nothing. With
         ``accumulate``, the gradients are added to those of the earlier passes.
         """
-        if self.method == "loop":
-            if not accumulate:
-                self._replicas.g[: len(inputs)].zero_()  # backward only ever adds
-            batches = enumerate(zip(inputs, targets, strict=True))
-            return torch.stack([self._backward(worker, *batch, passes) for worker, batch in batches])
+        divisors = torch.as_tensor(divisor, dtype=torch.float32).expand(len(inputs))
+        losses = (self._one_by_one if self.method == "loop" else self._in_chunks)(inputs, targets, divisors, accumulate)
+        return losses.masked_fill(divisors.isinf().to(self._device), 0) if divisors.isinf().any() else losses
+
+    def _one_by_one(self, inputs: Tensor, targets: Tensor, divisors: Tensor, accumulate: bool) -> Tensor:
+        if not accumulate:
+            self._replicas.g[: len(inputs)].zero_()  # backward only ever adds
+        batches = enumerate(zip(inputs, targets, divisors.tolist(), strict=True))
+        return torch.stack([self._backward(worker, *batch) for worker, batch in batches])
+
+    def _in_chunks(self, inputs: Tensor, targets: Tensor, divisors: Tensor, accumulate: bool) -> Tensor:
         losses = []
         for rows in chunks(len(inputs), self._chunk):
-            loss, gradients = self._by_vmap(self._replicas.x[rows], rows, inputs[rows], targets[rows], passes)
+            loss, gradients = self._by_vmap(self._replicas.x[rows], rows, inputs[rows], targets[rows], divisors[rows])
             losses.append(loss)
             for name, place in self._replicas.layout.named(self._replicas.g[rows]):
                 if accumulate:
@@ -127,13 +133,13 @@ class WorkerGradients:
         return losses, torch.cat([gradients[param.name].flatten(1) for param in self._replicas.layout.params], 1)
 
     @torch.no_grad()
-    def losses(self, inputs: Iterable[Tensor], targets: Iterable[Tensor]) -> Tensor:
-        """Returns every worker's mean loss ``[N]`` on its batch ``[N, b, ...]``, in evaluation mode."""
+    def losses(self, inputs: Iterable[Tensor], targets: Iterable[Tensor], factors: Tensor) -> Tensor:
+        """Returns every worker's mean loss on its batch ``[N, b, ...]`` in evaluation mode, times its factor: ``[N]``."""
         losses = []
         for worker, batch in enumerate(zip(inputs, targets, strict=True)):
             with training_mode(module := self._replicas.module(worker), False), self._autocast():
                 losses.append(self._objective(module, *to_device(self._device, batch)))
-        return torch.stack(losses)
+        return torch.stack(losses) * factors.to(self._device)
 
     def choose(self, inputs: Tensor, targets: Tensor, method: Method | None = None) -> str:
         """Sets the method, after trying it on a first batch ``[N, b, ...]``; returns the reason.
@@ -166,13 +172,13 @@ class WorkerGradients:
 
     # --- the two methods ---------------------------------------------------------------------------------------------
 
-    def _backward(self, worker: int, inputs: Tensor, targets: Tensor, passes: float) -> Tensor:
+    def _backward(self, worker: int, inputs: Tensor, targets: Tensor, divisor: float) -> Tensor:
         if self._generators:
             self._generators[worker].restore()
         with self._autocast():
             loss = self._objective(self._replicas.module(worker), *to_device(self._device, (inputs, targets)))
-        if passes > 1:
-            loss = loss / passes
+        if divisor != 1:
+            loss = loss / divisor
         loss.backward()  # type: ignore[no-untyped-call]
         self._replicas.take_assigned_buffers(worker)
         if self._generators:
@@ -180,11 +186,13 @@ class WorkerGradients:
         return loss.detach()
 
     def _by_vmap(
-        self, x: Tensor, rows: slice, inputs: Tensor, targets: Tensor, passes: int = 1
+        self, x: Tensor, rows: slice, inputs: Tensor, targets: Tensor, divisors: Tensor | None = None
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Returns losses ``[L]`` and gradients by parameter of models ``x [L, d]``, with the buffers of the workers ``rows``."""
 
-        def loss(parameters: dict[str, Tensor], buffers: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+        def loss(
+            parameters: dict[str, Tensor], buffers: dict[str, Tensor], inputs: Tensor, targets: Tensor, divisor: Tensor
+        ) -> Tensor:
             tensors = {f"module.{name}": tensor for name, tensor in (parameters | buffers).items()}
             with self._autocast():
                 value: Tensor = functional_call(self._loss, tensors, (inputs, targets))
@@ -192,11 +200,12 @@ class WorkerGradients:
                 assigned = tensors[f"module.{name}"]  # torch puts there what the module has at the end
                 if assigned is not buffer and assigned.shape == buffer.shape:
                     buffer.copy_(assigned.detach())
-            return value / passes if passes > 1 else value
+            return value / divisor
 
         buffers = {name: stacked[rows] for name, stacked in self._replicas.buffers.items()}
         inputs, targets = to_device(self._device, (inputs, targets))
-        gradients, losses = vmap(grad_and_value(loss))(dict(self._replicas.layout.named(x)), buffers, inputs, targets)
+        divisors = (torch.ones(len(x)) if divisors is None else divisors).to(self._device)
+        gradients, losses = vmap(grad_and_value(loss))(dict(self._replicas.layout.named(x)), buffers, inputs, targets, divisors)
         return losses, gradients
 
     def _vmap_obstacle(self, inputs: Tensor, targets: Tensor) -> str:

@@ -125,10 +125,8 @@ class ReplayedWorkers:
     def _compute(self, row: int, step: int, entry: Step) -> None:
         shares = Row(self._training.batch_size // self._founders, entry.samples)
         indices = shares.indices(self._timelines[row].head.site, partial(self._slot, step, entry))
-        size, weigh = shares.slot // self._training.gradient_accumulation, None if shares.is_even else self._weigh
-        passes = [
-            (*self._corpus.train.batch(each.indices), each.divisor) for each in passes_of(indices, size, weigh, self._least)
-        ]
+        parts = passes_of(indices, shares.slot // self._training.gradient_accumulation, self._weigh, self._least)
+        passes = [(*self._corpus.train.batch(each.indices), each.divisor) for each in parts]
         self.losses.append(float(self._gradients.of_passes(row, passes)))
         self.tokens += sum(units_in(self._corpus.task, each[1]) for each in passes)
 

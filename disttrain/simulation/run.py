@@ -127,7 +127,8 @@ class Simulation(InProcessRun):
             )
         self._balancer = self._balanced(module)
         self._uneven = UnevenRows(training, self._strategy, self._balancer, self._order, self.corpus, self.objective)
-        is_uneven = bool(self._balancer.table.shares or self._balancer.table.pace)
+        self._is_ragged = self.corpus.train.is_ragged and gradients != "vmap"  # stacking would pad all rows to the longest
+        is_uneven = bool(self._balancer.table.shares or self._balancer.table.pace) or self._is_ragged
         if is_uneven and gradients == "vmap":
             raise UserError("--gradients vmap needs batches of one size, and these workers' differ: leave it out")
         self._gradients = WorkerGradients(self._replicas, self.objective, training.seed, self.memory.chunk, self._autocast)
@@ -204,14 +205,10 @@ class Simulation(InProcessRun):
         self._engine.share_buffers()
         row = self._balancer.row
         with self._engine.trying():
-            if row.is_even and not row.skipping:
-                losses, tokens = self._even_losses()
-                self._losses += losses.cpu()
-                self._weights += 1
-            else:
-                losses, weights, tokens = self._uneven.compute(self._gradients)
-                self._losses += losses.cpu() * weights
-                self._weights += weights
+            is_even = row.is_even and not row.skipping and not self._is_ragged
+            losses, weights, tokens = self._even_losses() if is_even else self._uneven.compute(self._gradients)
+        self._losses += losses
+        self._weights += weights
         self._engine.step(self._replicas.g, row.skipping)
         self._balancer.prepare()
         stuck = self._engine.non_finite >= MOST_NON_FINITE
@@ -221,15 +218,17 @@ class Simulation(InProcessRun):
             raise Diverged(f"diverged: worker {worker}'s gradients have not been finite {since}")
         return tokens
 
-    def _even_losses(self) -> tuple[Tensor, int]:
-        """Returns the workers' losses ``[N]``, and the step's tokens."""
+    def _even_losses(self) -> tuple[Tensor, Tensor, int]:
+        """Returns the workers' weighted losses ``[N]``, their weights ``[N]``, and the step's tokens."""
         parts = self.microbatches(self.steps_made)
+        slots = self._order.batch(self.steps_made, self.config.training.batch_size, self._world.ids)
+        divisors, factors = self._uneven.divisors(slots, len(parts))
         # Worker 0's count stands for each worker's, as in a run of processes, which do not exchange theirs.
         tokens = self._world.size * sum(units_in(self.corpus.task, targets[0]) for _, targets in parts)
         if isinstance(self._strategy, ForwardOnly):
-            return self._strategy.probe(lambda: self._gradients.losses(*parts[0])), tokens
-        losses = (self._gradients(*part, len(parts), accumulate=number > 0) for number, part in enumerate(parts))
-        return sum(losses, torch.zeros(())), tokens
+            return self._strategy.probe(lambda: self._gradients.losses(*parts[0], factors)).cpu(), factors, tokens
+        losses = (self._gradients(*part, divisors[number], accumulate=number > 0) for number, part in enumerate(parts))
+        return sum(losses, torch.zeros(())).cpu(), factors, tokens
 
     def microbatches(self, step: int) -> list[tuple[Tensor, Tensor]]:
         """Returns inputs and targets ``[N, b, ...]`` of each forward and backward pass of a step."""

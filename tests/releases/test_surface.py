@@ -14,7 +14,11 @@ from disttrain.core.component import classes_at
 from tests.releases import surface
 from tests.releases.archives import folder_of, newest
 
-UPGRADE_STEPS = ()
+UPGRADE_STEPS = (
+    "data[answers].sequence_length has the default null, and had 128",
+    'data[answers].label has the default "auto", and had null',
+    "data[preferences].sequence_length has the default null, and had 128",
+)
 """The faults, as these tests word them, that users gain by. Recording the next release empties it."""
 
 

@@ -122,7 +122,7 @@ def test_passes_accumulate(method):
     gradients.method = method
     for number in range(3):
         part = slice(2 * number, 2 * number + 2)
-        gradients(inputs[:, part], targets[:, part], passes=3, accumulate=number > 0)
+        gradients(inputs[:, part], targets[:, part], divisor=3, accumulate=number > 0)
     assert torch.allclose(replicas.g, whole, atol=1e-6)
 
 

@@ -230,7 +230,7 @@ def divide_up(dividend: int, divisor: int) -> int:
 def gradient_weights(sizes: Sequence[float], group_size: int) -> list[float]:
     """Returns the factors that turn the mean of gradients inside each group into that of the group's whole batch.
 
-    ``sizes`` are the numbers of samples or tokens over which each worker's loss is the mean.
+    ``sizes`` are the workers' numbers of samples.
     """
     weights = []
     for first in range(0, len(sizes), group_size):

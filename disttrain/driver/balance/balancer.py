@@ -227,12 +227,8 @@ class Balancer:
             return True
         return self.step >= self.outrun_until and self.table.trains(self._world.rank, self.step + 1, self._strategy)
 
-    def weigh(self, size_of: Callable[[int], float]) -> list[float] | None:
-        """Weighs the next step's gradients by ``size_of(worker)``: the samples or tokens over which a worker's loss is the mean.
-
-        It sets :attr:`weight` and the strategy's ``gradient_weights``. Returns all workers' sizes; None if the gradients need no
-        weights, because batches are equal, the loop weighs them itself, or the step averages none.
-        """
+    def _weigh(self) -> None:
+        """Sets :attr:`weight` and the ``gradient_weights`` of the next step, by the workers' samples."""
         strategy = self._strategy
         world = self._world
         self.weight = self.row.of(world.rank) / self.row.slot
@@ -241,18 +237,14 @@ class Balancer:
         if is_even or not self._scales_gradients():
             if self.divides_batches or not is_even:
                 strategy.context.gradient_weights = None
-            return None
-        if importance:
-            sizes = [self.row.of(worker) * importance[worker] for worker in range(world.size)]
-        else:
-            sizes = [size_of(worker) for worker in range(world.size)]
+            return
+        sizes = [self.row.of(worker) * importance.get(worker, 1) for worker in range(world.size)]
         rounds = rounds_of(strategy)
         group_size = rounds.group_size if rounds.gradient_lanes else world.size
         weights = gradient_weights(sizes, group_size)
         strategy.context.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
         if any(sizes):
             self.weight = sizes[world.rank] * world.size / sum(sizes)
-        return sizes
 
     def _scales_gradients(self) -> bool:
         """Returns whether the next step's gradients of unequal batches must be scaled before they are averaged."""
@@ -285,7 +277,7 @@ class Balancer:
         step = self.step + 1
         row = table.row(step, strategy)
         self.row = row.without_gaps() if self.rules.fills_gaps else row
-        self.weigh(self.row.of)
+        self._weigh()
         strategy.work = None  # all workers count equally
         if self._reports_work(step):
             usual = table.usual(step)

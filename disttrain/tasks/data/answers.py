@@ -5,6 +5,7 @@ Examples are encoded a few at a time and written at once, so memory does not gro
 
 import hashlib
 import io
+import sys
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -17,7 +18,18 @@ from torch import Tensor
 
 from disttrain.core.batching import in_batches
 from disttrain.core.component import Config
-from disttrain.tasks.data.base import CERTAIN, UNSCORED, Corpus, Dataset, PairTask, Tokens, TokenTask, Unit, fingerprint
+from disttrain.tasks.data.base import (
+    CERTAIN,
+    UNSCORED,
+    USUAL_LENGTH,
+    Corpus,
+    Dataset,
+    PairTask,
+    Tokens,
+    TokenTask,
+    Unit,
+    fingerprint,
+)
 from disttrain.tasks.data.documents import hash_of, held_out_hashes
 from disttrain.tasks.data.example_tokens import ExampleEncoder, Scored
 from disttrain.tasks.data.examples import Example
@@ -53,13 +65,15 @@ class AnswerDataset(Dataset):
     sequence_length: int
     sources: Tensor
     source_names: tuple[str, ...]
+    is_ragged: bool = False
 
     def __len__(self) -> int:
         return self.places.shape[1]
 
     def batch(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         begin, end = self.places[:, indices.numpy(), ..., None]
-        places = begin + np.arange(self.sequence_length + 1)
+        length = int((end - begin - 1).max(initial=USUAL_LENGTH)) if self.is_ragged else self.sequence_length
+        places = begin + np.arange(length + 1)
         inside = np.minimum(places, end - 1)
         tokens = torch.from_numpy(self.tokens[inside].astype(np.int64))
         scored = torch.from_numpy(self.scored[inside] & (places < end))
@@ -68,9 +82,18 @@ class AnswerDataset(Dataset):
             targets = torch.cat([targets, self.preference[indices, None, None].expand(-1, 2, 1)], -1)
         return tokens[..., :-1].contiguous(), targets.contiguous()
 
+    def num_scored(self, indices: Tensor) -> int:
+        begins, ends = self.places[:, indices.numpy()].reshape(2, -1).tolist()
+        return sum(int(np.count_nonzero(self.scored[begin + 1 : end])) for begin, end in zip(begins, ends, strict=True))
+
     def part(self, chosen: NDArray[np.bool_]) -> "AnswerDataset":
         rows = torch.from_numpy(chosen)
         return replace(self, places=self.places[:, chosen], preference=self.preference[rows], sources=self.sources[rows])
+
+    def joined(self, other: "AnswerDataset") -> "AnswerDataset":
+        """Returns the samples of two parts of one data set."""
+        preference, sources = torch.cat([self.preference, other.preference]), torch.cat([self.sources, other.sources])
+        return replace(self, places=np.concatenate([self.places, other.places], 1), preference=preference, sources=sources)
 
 
 class ExampleSummary(Config):
@@ -102,12 +125,25 @@ class EncodedExamples(NamedTuple):
 class Fitting(NamedTuple):
     """The rule for fitting examples into sequences of ``length`` inputs, that is, of ``length + 1`` tokens."""
 
-    length: int
+    length: int | None
     too_long: Literal["cut", "drop"] = "cut"
+    is_the_models: bool = False
+    """Whether ``length`` is the most that the model holds, and None if it has no limit. Sequences are then as short as can be."""
+
+    @property
+    def setting(self) -> str:
+        return f"the model's {self.length} positions" if self.is_the_models else f"data.sequence_length={self.length}"
+
+    def length_for(self, longest: int) -> int:
+        """Returns the length of sequences, given the inputs of the longest example."""
+        if self.length is not None and not self.is_the_models:
+            return self.length
+        rounded = -(-longest // USUAL_LENGTH) * USUAL_LENGTH
+        return min(rounded, self.length or rounded)
 
     def fitted(self, sequences: list[Scored], example: Example, notes: Notes) -> list[Scored] | None:
         """Returns an example's sequences, truncated to fit; None if the example is dropped."""
-        limit, setting = self.length + 1, f"data.sequence_length={self.length}"
+        limit, setting = sys.maxsize if self.length is None else self.length + 1, self.setting
         place = example.place
         num_long = sum(len(each.tokens) > limit for each in sequences)
         cut = [Scored(each.tokens[:limit], each.scored[:limit]) for each in sequences]
@@ -156,7 +192,8 @@ def write_examples(
     if num_rows < 2:
         raise ValueError(f"need 2 examples, so that one can be held out, and found {num_rows}{notes}")
     if num_alike == num_rows:
-        raise ValueError(f"within data.sequence_length={fitting.length}, no pair's two answers differ, so nothing can be learned")
+        within = f"within {fitting.setting}, " if fitting.length else ""
+        raise ValueError(f"{within}no pair's two answers differ, so nothing can be learned")
     said = str(notes)
     if bytes in forms and encoder.unit == "token" and not encoder.end:
         said += "; the tokenizer has no end token, so the model does not learn to stop"
@@ -202,12 +239,18 @@ def encode_in_memory(examples: Iterable[Example], encoder: ExampleEncoder, fitti
     return EncodedExamples(summary, {name: np.frombuffer(file.getvalue(), np.uint8) for name, file in files.items()})
 
 
-def corpus_of_answers(encoded: EncodedExamples, length: int, validation_ratio: float, origin: str, remarks: str = "") -> Corpus:
+def corpus_of_answers(
+    encoded: EncodedExamples, fitting: Fitting, validation_ratio: float, origin: str, remarks: str = ""
+) -> Corpus:
     """Returns the corpus of examples from an ``origin``. A hash of an example's group decides whether it is held out."""
     summary, rows = encoded.summary, encoded.arrays[ROWS].view(ROW)
     pairs = bool(rows["sizes"][0, 1])
     sizes = np.array(rows["sizes"] if pairs else rows["sizes"][:, 0], np.int64)
     ends = sizes.cumsum().reshape(sizes.shape)
+    longest = int(sizes.max()) - 1
+    length = fitting.length_for(longest)
+    is_ragged = fitting.is_the_models and length > USUAL_LENGTH
+    remarks += f"; the longest row has {longest + 1:,} {summary.unit}s" * is_ragged
     both = AnswerDataset(
         tokens=encoded.arrays[TOKENS].view(summary.dtype),
         scored=encoded.arrays[SCORED].view(np.bool_),
@@ -216,6 +259,7 @@ def corpus_of_answers(encoded: EncodedExamples, length: int, validation_ratio: f
         sequence_length=length,
         sources=torch.from_numpy(np.array(rows["source"], np.int64)),
         source_names=summary.source_names,
+        is_ragged=is_ragged,
     )
     out = held_out_hashes(np.array(rows["group"]), validation_ratio)
     things, task = ("pairs of answers", PairTask) if pairs else ("answers", TokenTask)

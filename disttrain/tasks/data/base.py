@@ -70,6 +70,8 @@ UNSCORED = -100
 """The target where no token is to be predicted; torch's losses ignore it."""
 CERTAIN = 1_000_000
 """A probability of 1, in the integers of a :class:`PairTask`'s targets."""
+USUAL_LENGTH = 128
+"""The default length of a sequence of text. A length that is fitted to rows is a multiple of it."""
 
 Tokens: TypeAlias = NDArray[np.unsignedinteger[Any]]
 Unit: TypeAlias = Literal["byte", "token", "sample"]
@@ -83,6 +85,8 @@ class Dataset:
     sources: Tensor | None = None
     """int64 ``[n]``: the source of each sample, a position in ``source_names``."""
     source_names: tuple[str, ...] = ()
+    is_ragged: bool = False
+    """Whether a batch of sequences is padded only to its own longest one, so that batches differ in shape."""
 
     def __len__(self) -> int:
         raise NotImplementedError(f"{type(self).__name__} must define __len__()")
@@ -97,6 +101,15 @@ class Dataset:
             indices: int64 ``[B]``, the positions of the samples.
         """
         raise NotImplementedError(f"{type(self).__name__} must define batch()")
+
+    @property
+    def scores_all(self) -> bool:
+        """Whether it is known that no target is :data:`UNSCORED`."""
+        return False
+
+    def num_scored(self, indices: Tensor) -> int:
+        """Returns the number of these samples' targets that are not :data:`UNSCORED`."""
+        return int((self.batch(indices)[1] != UNSCORED).sum())
 
 
 @dataclass(frozen=True, eq=False)
@@ -156,6 +169,10 @@ class TokenDataset(Dataset):
         starts = indices.numpy()[:, None] * self.sequence_length
         windows = torch.from_numpy(self.tokens[starts + np.arange(self.sequence_length + 1)].astype(np.int64))
         return windows[:, :-1].contiguous(), windows[:, 1:].contiguous()
+
+    @property
+    def scores_all(self) -> bool:
+        return type(self).batch is TokenDataset.batch  # a subclass may mask targets
 
 
 @dataclass(frozen=True, eq=False)
@@ -222,7 +239,7 @@ class DataConfig(ComponentConfig):
 
 
 class TokenDataConfig(DataConfig):
-    sequence_length: int = Field(128, gt=0)
+    sequence_length: int = Field(USUAL_LENGTH, gt=0)
     """Tokens in a sequence. With the tokenizer "bytes", a token is a byte."""
     validation_ratio: float = Field(0.05, gt=0, lt=1)
     """The share of the files, or of the prompts, that is held out for validation, chosen by a hash. Of a single text, its end."""

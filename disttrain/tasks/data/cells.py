@@ -39,6 +39,9 @@ class Cells:
         self._read.add(outer_column(column, self.row.values))
         return self.row.get(column)
 
+    def is_read(self, column: str) -> bool:
+        return outer_column(column, self.row.values) in self._read
+
     def text(self, column: str, needed: str = "a text") -> str:
         """Returns the text in a column; empty for null. Integers are accepted, but not floats, which have several spellings."""
         value = self.get(column)

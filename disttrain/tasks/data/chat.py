@@ -103,6 +103,14 @@ class Template:
         except ValueError:
             return None
 
+    @cached_property
+    def last_prompt_token(self) -> int:
+        """The token that ends the generation prompt; -1 if the template refuses a simple question."""
+        try:
+            return self.apply([QUESTION], return_dict=True, add_generation_prompt=True)["input_ids"][-1]
+        except (ValueError, IndexError):
+            return -1
+
     def end_of_turn(self) -> int | None:
         """Returns the special token with which the template ends the assistant's last turn, if it has one."""
         special = set(self.tokenizer.get_added_vocab().values())

@@ -1,8 +1,8 @@
 """Tokenizes examples, and marks the tokens that are scored (the loss mask), as TRL's SFTTrainer and DPOTrainer do.
 
-A prompt and its answer are encoded as one text. The answer begins where these tokens differ from those of the prompt alone, so a
-token that spans the boundary belongs to the answer. A text gets the tokens that the tokenizer adds, such as BOS, and the end
-token unless it has it. A conversation gets only what its chat template writes.
+A prompt and its answer are encoded as one text, unless a token would then span their boundary. In that case, and unlike in TRL,
+they are encoded apart: the prompt has the tokens that it will have at inference, and none of it is scored. A text gets the tokens
+that the tokenizer adds, such as BOS, and the end token unless it has it. A conversation gets only what its chat template writes.
 
 An example's ``prompt`` tells its form: bytes for a text, a list of turns for a prompt with answers, and ``[]`` for a whole
 conversation, which is then its only answer. The assistant's turns are learned unless they have the weight 0.
@@ -160,7 +160,38 @@ class ExampleEncoder:
             strict=True,
         )
         by_example = {id(example): sequences for example, sequences in encoded}
-        return [self._mask_by_weight(example, by_example[id(example)]) for example in examples]
+        masked = [self._mask_by_weight(example, by_example[id(example)]) for example in examples]
+        return masked if self._score_all else list(map(self._split_after_prompts, examples, masked))
+
+    def _split_after_prompts(self, example: Example, sequences: list[Scored]) -> list[Scored]:
+        """Gives each generation prompt of a conversation its own tokens, where the answer has merged with its end."""
+        for number, turns in enumerate(self._conversations(example)):
+            tokens, scored = sequences[number]
+            before_answers = tokens[:-1][scored[1:] & ~scored[:-1]]
+            if (before_answers != self._chat_template.last_prompt_token).any():
+                chat = Chat(self._chat_template, example.options)
+                sequences[number] = self._split(chat, turns, len(example.prompt), sequences[number])
+        return sequences
+
+    def _split(self, chat: Chat, turns: Turns, num_asked: int, sequence: Scored) -> Scored:
+        """Splits the tokens that span the beginning of an answer. The first ``num_asked`` turns are a prompt."""
+        whole, ids, scored = chat.text(turns), sequence.tokens.tolist(), sequence.scored.tolist()
+        if self._bare_ids(whole) != ids:  # the tokenizer escapes special tokens while it renders
+            return sequence
+        tokens = list(ids)
+        for index in reversed(range(max(1, num_asked), len(turns))):
+            if not is_learned(turns[index]) or not whole.startswith(prompt := chat.text(turns[:index], to_answer=True)):
+                continue
+            asked = self._bare_ids(prompt)
+            if (first := common_length(asked, ids)) < len(asked):
+                rest = self._continuation(whole[len(prompt) :])
+                kept = common_length(ids[:first:-1], rest[::-1])
+                merged, said = slice(first, len(ids) - kept), rest[: len(rest) - kept]
+                tokens[merged] = asked[first:] + said
+                scored[merged] = [False] * (len(asked) - first) + [any(scored[merged])] * len(said)
+            if index == num_asked:  # the other answer of a pair may have merged
+                scored[: len(asked)] = [False] * len(asked)
+        return Scored(np.array(tokens, self.dtype), np.array(scored, bool))
 
     def _mask_by_weight(self, example: Example, sequences: list[Scored]) -> list[Scored]:
         """Removes the turns of weight 0 from the loss mask."""
@@ -184,17 +215,50 @@ class ExampleEncoder:
         for example in examples:
             prompt, *answers = (part.decode("utf-8", "surrogatepass") for part in (example.prompt, *example.answers))  # type: ignore[union-attr]
             texts += [prompt, *(prompt + answer + ("" if answer.endswith(self.end) else self.end) for answer in answers)]
-        return self._score_after_prompts(examples, self._text_ids(texts) if texts else [])
+        ids = self._text_ids(texts) if texts else []
+        first = 0
+        for example in examples:
+            after = first + 1 + len(example.answers)
+            if not (example.is_one_text or self._score_all):
+                ids[first:after] = self._apart(texts[first:after], ids[first:after])
+            first = after
+        return self._score_after_prompts(examples, ids)
+
+    def _apart(self, texts: list[str], ids: list[list[int]]) -> list[list[int]]:
+        """Returns the tokens of a prompt, and of the prompt with each answer, so that all begin with the prompt's."""
+        prompt = ids[0][: len(ids[0]) - len(self._appended)]
+        return [prompt] + [
+            joint if joint[: len(prompt)] == prompt else prompt + self._continuation(text[len(texts[0]) :]) + self._appended
+            for text, joint in zip(texts[1:], ids[1:], strict=True)
+        ]
+
+    def _continuation(self, text: str) -> list[int]:
+        """Returns the tokens of a text that follows another: without the blank that some tokenizers put before a text."""
+        line_break, ids = self._bare_ids("\n"), self._bare_ids("\n" + text)
+        return ids[len(line_break) :] if ids[: len(line_break)] == line_break else self._bare_ids(text)
+
+    @cached_property
+    def _appended(self) -> list[int]:
+        """The special tokens that the tokenizer puts after every text."""
+        try:
+            bare, ids = self._bare_ids("a"), self._text_ids(["a"])[0]
+        except ValueError:  # its vocabulary lacks that letter
+            return []
+        begins = (first for first in range(len(ids)) if ids[first : first + len(bare)] == bare)
+        return ids[next(begins, len(ids)) + len(bare) :] if bare else []
+
+    def _bare_ids(self, text: str) -> list[int]:
+        return self._text_ids([text], add_special_tokens=False)[0]
 
     def _bytes(self, prompt: Any, answer: bytes) -> Scored:
         tokens = np.frombuffer(prompt + answer + b"\0", np.uint8)
         return Scored(tokens, np.arange(len(tokens)) >= (0 if self._score_all else len(prompt)))
 
-    def _text_ids(self, texts: list[str]) -> list[list[int]]:
+    def _text_ids(self, texts: list[str], add_special_tokens: bool = True) -> list[list[int]]:
         if self._needs_transformers:
-            return self._tokenized(texts)["input_ids"]
+            return self._tokenized(texts, add_special_tokens=add_special_tokens)["input_ids"]
         with _tokenizer_failures(texts):
-            return [each.ids for each in self._plain_tokenizer.encode_batch_fast(texts)]
+            return [each.ids for each in self._plain_tokenizer.encode_batch_fast(texts, add_special_tokens=add_special_tokens)]
 
     def _encode_prompted(self, examples: Sequence[Example]) -> list[list[Scored]]:
         if not examples:

@@ -18,7 +18,7 @@ from disttrain.tasks.data.rows import FileRow, read_rows
 from disttrain.tasks.data.tool_calls import fit_arguments, tools_in
 from disttrain.tasks.data.trees import Trees, holds_messages
 from disttrain.tasks.data.turns import Turns, is_learned, is_turn, text_of_parts, turn_of, turns_in
-from disttrain.tasks.data.verdicts import is_marked_as_bad, preference_of
+from disttrain.tasks.data.verdicts import AUTO, is_marked_as_bad, preference_of
 
 Part: TypeAlias = str | Turns
 Parts: TypeAlias = tuple[Part, ...]
@@ -59,6 +59,8 @@ class Example(NamedTuple):
     """The probability that the first answer is the better one."""
     options: Mapping[str, Any] = {}
     """Arguments of the chat template, such as tools."""
+    is_one_text: bool = False
+    """Whether the row has no prompt of its own, so that the answer may begin inside a word."""
 
     @property
     def is_whole_text(self) -> bool:
@@ -117,7 +119,8 @@ def _names_its_answer(cells: Cells) -> bool:
 def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
     """Whether labels and weights leave something of each answer. Notes what they exclude."""
     noun = "text" if parts[0] == "" else "answer"
-    if (label or noun == "answer") and is_marked_as_bad(cells, label, noun):  # the label of a whole text is its class
+    is_class = noun == "text" and label in (AUTO, None)  # as the label of a whole text is
+    if not is_class and is_marked_as_bad(cells, label, noun):
         return False
     answers = [answer for answer in parts[1:] if isinstance(answer, list)]
     if not all(any(map(is_learned, turns)) for turns in answers):
@@ -132,11 +135,10 @@ def _example(cells: Cells, prompt_column: str, parts: Parts, source: str, is_of_
     named, place, preference = cells.get("source"), cells.row.place, preference_of(cells)
     source = source if is_blank(named) else " ".join(str(named).split())
     prompt, *answers = parts
-    if len(answers) == 1 and preference < 0.5:
-        cells.note("imitated although preference is below 0.5")
     if isinstance(prompt, str):
         written, *texts = (str(part).encode("utf-8", "surrogatepass") for part in parts)
-        return Example(place, prompt or str(answers[0]), written, tuple(texts), source, preference)
+        is_one_text = not cells.is_filled(prompt_column)
+        return Example(place, prompt or str(answers[0]), written, tuple(texts), source, preference, is_one_text=is_one_text)
     asked: Any = prompt or answers[0][:-1]
     if is_of_a_tree:  # its branches share turns, so all of them go into the same split
         asked = asked[: next((index + 1 for index, turn in enumerate(asked) if turn["role"] == "user"), None)]

@@ -124,6 +124,10 @@ class JoinedDataset(Dataset):
         back = torch.cat(places).argsort()
         return torch.cat([inputs for inputs, _ in pieces])[back], torch.cat([targets for _, targets in pieces])[back]
 
+    @property
+    def scores_all(self) -> bool:
+        return all(part.scores_all for part in self.parts)
+
 
 def shares(weights: Sequence[float]) -> list[int]:
     """Returns each part's number of samples in :data:`BLOCK`; raises ValueError if one would have none."""

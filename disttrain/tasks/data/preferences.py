@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO, Any, ClassVar, Literal
+from typing import IO, Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 from rich.filesize import decimal
 
 from disttrain.core.disk import sha256_of_file
@@ -34,6 +34,7 @@ from disttrain.tasks.data.notes import Notes, RowNotes
 from disttrain.tasks.data.rows import files_of, size_of
 from disttrain.tasks.data.text import PythonSourceConfig
 from disttrain.tasks.data.tokenizer_files import BYTES, TEMPLATE_FILE
+from disttrain.tasks.data.verdicts import AUTO
 
 SLOW_BYTES = 2**21
 """From this size of the files on, the run logs that it is encoding them."""
@@ -41,6 +42,9 @@ SLOW_BYTES = 2**21
 
 class AnswersFileConfig(FilesConfig):
     suffixes: ClassVar = (".jsonl", ".ndjson")
+    sequence_length: Annotated[int, Field(gt=0)] | None = None  # type: ignore[assignment]
+    """The most tokens in a sequence. With the tokenizer "bytes", a token is a byte. null: as many as the longest row has, if the
+    model can hold them. A pass then needs the memory for its own longest row."""
     prompt: str | list[str] = "prompt"
     """The column of the prompt. Or several, such as [question, context]: their texts are joined in this order by a blank line,
     and empty ones are left out."""
@@ -50,6 +54,19 @@ class AnswersFileConfig(FilesConfig):
     too_long: Literal["cut", "drop"] = "cut"
     """What happens to a row that does not fit into sequence_length. cut: it loses its end, as in TRL, and is dropped only if
     nothing of its answer is left. drop: it is dropped."""
+    _most_tokens: int | None = PrivateAttr(None)
+
+    def within(self, most_tokens: int | None) -> Self:
+        """Returns the config for a model that holds so many tokens. None is no limit."""
+        result = self.model_copy()
+        result._most_tokens = most_tokens
+        return result
+
+    @property
+    def _fitting(self) -> Fitting:
+        if self.sequence_length is None:
+            return Fitting(self._most_tokens, self.too_long, is_the_models=True)
+        return Fitting(self.sequence_length, self.too_long)
 
     def check_settings(self) -> None:
         super().check_settings()
@@ -88,7 +105,7 @@ class AnswersFileConfig(FilesConfig):
         encoded = self._encoded(documents, encoder)
         origin = f"{len(documents)} files in " * (len(documents) > 1) + ", ".join(self.paths)
         remarks = self._describe_encoding(encoder, encoded) + str(skipped)
-        return corpus_of_answers(encoded, self.sequence_length, self.validation_ratio, origin, remarks)
+        return corpus_of_answers(encoded, self._fitting, self.validation_ratio, origin, remarks)
 
     def export_tokenizer(self, folder: Path) -> list[int]:
         super().export_tokenizer(folder)
@@ -114,8 +131,7 @@ class AnswersFileConfig(FilesConfig):
             self.prompt,
             self._answer_columns,
             self._label,
-            self.sequence_length,
-            self.too_long,
+            self._fitting,
             self.chat_template is None,
         ]
         return {"files": files, "encoder": encoder.identity, "settings": settings}
@@ -129,7 +145,7 @@ class AnswersFileConfig(FilesConfig):
         as_turns = self.chat_template is not None
         prompt, answers = self._prompt_columns, self._answer_columns
         examples = chain.from_iterable(read_examples(each, prompt, answers, notes, as_turns, self._label) for each in documents)
-        summary = write_examples(examples, encoder, Fitting(self.sequence_length, self.too_long), notes, files)
+        summary = write_examples(examples, encoder, self._fitting, notes, files)
         if self._cache_key(documents, encoder) != metadata:
             raise ValueError(f"{', '.join(self.paths)} changed while it was read: start again when it is written")
         return summary
@@ -188,9 +204,10 @@ class AnswersConfig(AnswersFileConfig):
     loss_on: Literal["answers", "all"] = "answers"
     """The tokens that are scored. answers: the completion, or the assistant's turns of messages (TRL's assistant_only_loss).
     all: prompts too, as TRL does by default with messages."""
-    label: str | None = None
-    """The column that says whether an answer is good. Rows in which it is false, 0, -1 or no are dropped. null: kto_tag, or a
-    column label that is true or false, as in files for KTO. "": none."""
+    label: str | None = AUTO
+    """The column that says whether an answer is good. Rows in which it is false, 0, -1 or no are dropped, as are those with a
+    preference below 0.5. auto: kto_tag, or a column label that is true or false, as in files for KTO; a label such as 0 may be a
+    class, and is refused. null: as auto, but such a label and a low preference are ignored. "": no row is dropped."""
 
     @property
     def _label(self) -> str | None:
@@ -223,7 +240,7 @@ class NextLineConfig(BytesConfig):
             raise ValueError(f"data.pairs={self.pairs}: only {len(lines):,} lines fit into data.sequence_length={length}")
         examples = [each._replace(answers=with_shuffled(each.answers[0], draw)) for each in draw.sample(lines, self.pairs)]
         encoded = encode_in_memory(examples, ExampleEncoder(), Fitting(length))
-        return corpus_of_answers(encoded, length, self.validation_ratio, "lines of Python's standard library")
+        return corpus_of_answers(encoded, Fitting(length), self.validation_ratio, "lines of Python's standard library")
 
 
 def next_lines(document: Document, length: int) -> Iterator[Example]:

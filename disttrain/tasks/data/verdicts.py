@@ -6,6 +6,7 @@ from typing import Any
 
 from disttrain.tasks.data.cells import Cells, is_blank
 
+AUTO = "auto"
 BOOLEANS = {"true": 1.0, "false": 0.0}
 VERDICT_WORDS = BOOLEANS | {"yes": 1.0, "no": 0.0, "good": 1.0, "bad": 0.0}
 WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "masked")
@@ -13,26 +14,34 @@ WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training"
 
 
 def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> bool:
-    """Whether the label in ``column`` rejects the row's answer. A ``column`` of None means KTO's usual ones, and "" means none.
+    """Whether the row rejects its only answer. ``column`` is ``data.label``: "" ignores all verdicts.
 
     A rejected row is counted as dropped. ``noun`` is the word for the rejected part in that note.
     """
-    if column is None:
-        return _has_bad_kto_label(cells)
-    if column and not cells.has(column):
+    if column == "":
+        return False
+    if column is not None and preference_of(cells) < 0.5:
+        cells.note("dropped, as preference is below 0.5")
+        return True
+    if column is None or column == AUTO:
+        return _has_bad_kto_label(cells, refuses_doubt=column == AUTO)
+    if not cells.has(column):
         raise ValueError(f"{cells.row.place} has no {column}, which data.label names ({cells.row.contents})")
-    return bool(column) and _says_bad(cells, column, noun)
+    return _says_bad(cells, column, noun)
 
 
-def _has_bad_kto_label(cells: Cells) -> bool:
-    """Checks ``kto_tag`` or ``label``. A ``label`` counts only if it is true or false: a number is more often a text's class."""
+def _has_bad_kto_label(cells: Cells, refuses_doubt: bool) -> bool:
+    """Checks ``kto_tag`` or ``label``. A ``label`` counts only if it is true or false: a number may be a text's class."""
     if cells.is_filled("kto_tag"):
         return _says_bad(cells, "kto_tag")
+    if cells.is_read("label"):  # it is the answer, or a part of the prompt
+        return False
     label = cells.row.get("label")
     if str(label).strip().lower() in BOOLEANS:
         return _says_bad(cells, "label")
-    if (rating := _rating(label)) is not None and rating <= 0:
-        cells.note("imitated although label is 0, negative or no: if that marks a bad answer, set data.label=label")
+    if refuses_doubt and (rating := _rating(label)) is not None and rating <= 0:
+        raise ValueError(f"{cells.row.place}: label is {str(label).strip()[:20]}, which may mark a bad answer or be a class: "
+                         "set data.label=label to drop such rows, or data.label=null to learn them")  # fmt: skip
     return False
 
 

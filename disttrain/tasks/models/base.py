@@ -46,6 +46,16 @@ class ModelConfig(ComponentConfig):
         return None
 
     @property
+    def most_tokens(self) -> int | None:
+        """The length of the longest sequence that the model can take; None if it has no limit, or none is known."""
+        return None
+
+    @property
+    def length_setting(self) -> tuple[str, str] | None:
+        """The setting that must be known before the model is built, because its shapes follow from the length of sequences."""
+        return "data", "sequence_length"
+
+    @property
     def is_pretrained(self) -> bool:
         return False
 

@@ -40,6 +40,14 @@ class GptConfig(TransformerConfig):
         if sizes.width % sizes.heads:
             raise ValueError(f"width={sizes.width} is not a multiple of heads={sizes.heads}")
 
+    @property
+    def most_tokens(self) -> int | None:
+        return self.sizes().context or None
+
+    @property
+    def length_setting(self) -> tuple[str, str] | None:
+        return None if self.most_tokens else ("model", "context")
+
     def build(self, task: Task) -> "Gpt":
         data, sizes = token_task(self.name, task), self.sizes()
         vocabulary_size = at_least("vocabulary_size", sizes.vocabulary_size, data.vocabulary_size)

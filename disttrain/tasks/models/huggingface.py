@@ -32,6 +32,7 @@ from disttrain.tasks.models.pretrained import (
     blamed_on,
     config_folder,
     named,
+    positions_in,
     read_settings,
     stored_dtypes,
     weight_files,
@@ -139,6 +140,12 @@ class HuggingFaceConfig(PretrainedConfig):
         text = settings.get("text_config")
         size = (text if isinstance(text, dict) else settings).get("vocab_size")
         return size if isinstance(size, int) else None
+
+    @property
+    def most_tokens(self) -> int | None:
+        """Asks ``transformers``, which is slow to import, only if the settings leave the number to its defaults."""
+        given = positions_in(self.config or self.base_settings)
+        return given or positions_in(self._transformers_config(ANY_VOCABULARY).get_text_config().to_dict())
 
     @property
     def is_pretrained(self) -> bool:

@@ -17,6 +17,7 @@ from disttrain.worlds.process.shutdown import lacks_memory
 
 SETTINGS, ADAPTER_SETTINGS, GENERATION_SETTINGS = "config.json", "adapter_config.json", "generation_config.json"
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "spiece.model", "vocab.json", "vocab.txt")
+POSITION_KEYS = ("max_position_embeddings", "n_positions", "max_seq_len", "max_target_positions")
 Revision = Annotated[str, Field(pattern=r"^\w[\w./-]*$")]
 
 
@@ -68,6 +69,14 @@ class PretrainedConfig(ModelConfig):
         return read_settings(config_folder(sources[-1]) / SETTINGS) if sources else {}
 
     @property
+    def most_tokens(self) -> int | None:
+        return positions_in(self.base_settings)
+
+    @property
+    def length_setting(self) -> None:
+        return None
+
+    @property
     def tokenizer_source(self) -> huggingface_files.Source | None:
         for source in self.sources:
             if any((config_folder(source) / name).is_file() for name in TOKENIZER_FILES):
@@ -78,6 +87,13 @@ class PretrainedConfig(ModelConfig):
     def generation_settings(self) -> dict[str, Any]:
         files = [config_folder(source) / GENERATION_SETTINGS for source in self.sources]
         return next((read_settings(file) for file in files if file.is_file()), {})
+
+
+def positions_in(settings: dict[str, Any]) -> int | None:
+    """Returns the number of positions that a ``config.json`` gives a model's text; None if it names none."""
+    text = settings.get("text_config")
+    sizes = map((text if isinstance(text, dict) else settings).get, POSITION_KEYS)
+    return next((size for size in sizes if isinstance(size, int) and size > 0), None)
 
 
 def _check_folder(folder: Path) -> None:

@@ -115,8 +115,7 @@ class NextToken(LogitsObjective):
 
     name: Literal["next_token"] = "next_token"
     mean_over: Literal["tokens", "answers"] = "tokens"
-    """What counts alike if answers differ in length. tokens: each token of a worker's batch, but more on workers with shorter
-    answers. answers: each answer, so the result does not depend on how a batch is divided among workers."""
+    """What counts alike if answers differ in length. tokens: each token of a batch. answers: each answer."""
     task: ClassVar = TokenTask
     _savings: LogitSavings = PrivateAttr(LogitSavings())
 

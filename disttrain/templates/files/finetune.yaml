@@ -4,7 +4,7 @@
 # A name on Hugging Face, or a folder. Without lora, all weights train: then use a rate near 2e-5.
 model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {rank: 16}}
 # Each line: {"messages": [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]}
-data: {name: answers, paths: [conversations.jsonl.gz], sequence_length: 512}
+data: {name: answers, paths: [conversations.jsonl.gz]}
 optimizer: {name: adamw, lr: 2e-4}
 strategy: {name: quantized}  # gradients in 4 bits; across the Internet, use auto
 schedule: {name: wsd, warmup_ratio: 0.05, decay_ratio: 0.2}

@@ -3,7 +3,7 @@
 
 model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {rank: 16}}
 # Each line: {"prompt": ..., "chosen": ..., "rejected": ...}, as texts or as lists of messages
-data: {name: preferences, paths: [pairs.jsonl.gz], sequence_length: 512}
+data: {name: preferences, paths: [pairs.jsonl.gz]}
 objective: {name: preference, loss: {name: dpo, beta: 0.1}}
 optimizer: {name: adamw, lr: 5e-5}
 strategy: {name: quantized}  # gradients in 4 bits; across the Internet, use auto

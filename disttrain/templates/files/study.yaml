@@ -4,7 +4,7 @@
 
 model: {name: huggingface, path: HuggingFaceTB/SmolLM2-135M-Instruct, lora: {rank: 8}}
 # The paths are for the simulation: one for each site, in the order of their names. A real site names its own.
-data: {name: answers, paths: [east.jsonl, north.jsonl, south.jsonl], sequence_length: 512}
+data: {name: answers, paths: [east.jsonl, north.jsonl, south.jsonl]}
 federated:
   algorithm: {name: fedavg}
   weighting: rows       # under every algorithm, a site counts by its number of rows

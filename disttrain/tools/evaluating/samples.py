@@ -13,7 +13,8 @@ from torch import Tensor
 from disttrain.config import RunConfig
 from disttrain.core.errors import UserError
 from disttrain.tasks.data import Corpus, DataConfig
-from disttrain.tasks.data.base import UNSCORED, TokenDataset, TokenTask
+from disttrain.tasks.data.answers import AnswerDataset
+from disttrain.tasks.data.base import UNSCORED, USUAL_LENGTH, Dataset, TokenDataset, TokenTask
 from disttrain.tasks.data.configs import BytesConfig, FilesConfig
 from disttrain.tasks.data.documents import encode_documents
 from disttrain.tasks.data.notes import Notes
@@ -42,7 +43,11 @@ def corpus_for(config: RunConfig, file: str | None) -> Corpus:
     if isinstance(data, WholeText):
         return corpus
     # Other configs have split the file for training and validation. Join both splits, and put their total in the description.
-    both = JoinedDataset((corpus.train, corpus.validation))
+    train, held_out = corpus.train, corpus.validation
+    if isinstance(train, AnswerDataset) and isinstance(held_out, AnswerDataset):
+        both: Dataset = train.joined(held_out)  # their batches may differ in length
+    else:
+        both = JoinedDataset((train, held_out))
     return replace(corpus, validation=both, description=SPLIT.sub(rf"{len(both):,} \1", corpus.description, count=1))
 
 
@@ -52,7 +57,7 @@ def _data_config_for(data: DataConfig, file: str) -> DataConfig:
         fix = "give your function other data by data.arguments" if data.name == "import" else "leave it out"
         raise UserError(f"data.name={data.name} reads no files, so it cannot read {file}: {fix}. Without a file, the run's "
                         "held-out samples are taken")  # fmt: skip
-    length, tokenizer = data.sequence_length, tokenizer_of(data)
+    length, tokenizer = data.sequence_length or USUAL_LENGTH, tokenizer_of(data)
     if (Path(file).expanduser() / MANIFEST).is_file():
         return PreparedConfig(folders=[file], validation=file, tokenizer=tokenizer, sequence_length=length)
     if isinstance(data, TextConfig):

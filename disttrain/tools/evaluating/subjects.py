@@ -19,12 +19,12 @@ from disttrain.tasks.data.finding import TEXT_SUFFIXES
 from disttrain.tasks.data.prepared import MANIFEST, PreparedConfig
 from disttrain.tasks.models import trainers_folder
 from disttrain.tasks.models.lora import adapter_settings, switch_adapters
-from disttrain.tasks.models.pretrained import SETTINGS, config_folder, named, read_settings
+from disttrain.tasks.models.pretrained import config_folder, named
 from disttrain.tasks.objectives import Preference
 from disttrain.tools.evaluating.samples import tokenizer_of
 
 LONGEST_SEQUENCE = 1024
-"""The default for a model without a run's config. TRL's trainers have it too."""
+"""The default for text, with a model without a run's config. TRL's trainers have it too."""
 USED = (
     "model", "data", "objective", "imports", "launch.device", "launch.threads",
     *(f"training.{key}" for key in ("precision", "batch_size", "validation_batches", "initial_weights", "seed")),
@@ -90,6 +90,8 @@ def _overrides_for_data_kind(stored: Path, file: str | None, overrides: Sequence
         return []
     data = load_config(stored).config.data
     kept = {f"data.{key}": value for key, value in data if key in ("tokenizer", "tokenizer_revision", "sequence_length")}
+    if kept.get("data.sequence_length", 0) is None:  # the new kind has a default of its own
+        del kept["data.sequence_length"]
     if isinstance(data, PreparedConfig):
         kept["data.tokenizer"] = tokenizer_of(data)
     settings = kept | {"data.paths": [file]} | ({} if "objective" in given else {"objective.name": OBJECTIVES[kind]})
@@ -123,8 +125,8 @@ def _from_transformers(path: str, file: str | None, overrides: Sequence[str]) ->
         config = _loaded(Path(folder) / "model.yaml", overrides).pinned()
     model: Any = config.model
     sources = model.sources
-    if "sequence_length" not in config.data.model_fields_set:
-        data = config.data.model_copy(update={"sequence_length": _sequence_length(sources[-1])})
+    if "sequence_length" not in config.data.model_fields_set and not config.fits_the_length:
+        data = config.data.model_copy(update={"sequence_length": min(model.most_tokens or LONGEST_SEQUENCE, LONGEST_SEQUENCE)})
         config = config.model_copy(update={"data": data})
     if len(sources) > 1:
         stages: dict[str, Change] = {"base": partial(switch_adapters, on=False), "trained": partial(switch_adapters, on=True)}
@@ -136,12 +138,6 @@ def _from_transformers(path: str, file: str | None, overrides: Sequence[str]) ->
                         "answers instead, with data.name=answers data.answer=chosen")  # fmt: skip
     base = "a whole model names none: to compare, give this command the base's name or folder"
     return EvaluatedModel(config, {"model": config.initialise}, {"model": named(sources[0]), "base": base})
-
-
-def _sequence_length(source: huggingface_files.Source) -> int:
-    settings = read_settings(config_folder(source) / SETTINGS)
-    own = settings.get("max_position_embeddings") or settings.get("n_positions")
-    return min(own, LONGEST_SEQUENCE) if isinstance(own, int) and own > 0 else LONGEST_SEQUENCE
 
 
 def _loaded(file: Path, overrides: Sequence[str]) -> RunConfig:

@@ -34,7 +34,7 @@ from disttrain.training.builtin_loop.reading import BatchReader, slot_of, to_dev
 from disttrain.training.builtin_loop.validation import validate
 from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import data_metadata, refuse_other_data
-from disttrain.training.worker.own_data import OwnOrder, count_by_samples, own_seed
+from disttrain.training.worker.own_data import OwnOrder, count_by_samples
 from disttrain.training.worker.session import Session
 from disttrain.worlds import World
 
@@ -64,7 +64,7 @@ def fit(session: Session) -> dict[str, Any]:
         session.attached.module.compile()  # in place: unlike torch.compile(module), this leaves the parameters' names alone
     _announce(session, corpus, order, objective)
     if config.training.own_data:
-        session.num_sharing_data = count_by_samples(session.attached, len(corpus.train), corpus.fingerprint)
+        session.sharing_data = count_by_samples(session.attached, len(corpus.train), corpus.fingerprint)
     else:
         session.attached.balancer.divide_batches(fills_gaps=True)  # before a newcomer follows the others' decisions
     member = member_of(session.account)
@@ -94,7 +94,7 @@ def _order(session: Session, corpus: Corpus) -> Order:
     config, world = session.config, session.world
     if config.training.own_data:
         refuse_other_function(world, data_metadata(config.data_for_model()), "tokenizer")
-        return OwnOrder(corpus.train, world.size, own_seed(config.training.seed, world.rank))
+        return OwnOrder(corpus.train, world.size, config.training.seed, world.rank)
     order = make_order(config.partition, corpus.train, world.size, config.training.seed)
     refuse_other_data(world, corpus, order)
     return order
@@ -126,13 +126,14 @@ def _step(session: Session, reader: BatchReader, backward: AddPass, probed: Loss
     if not session.attached.balancer.trains():
         session.skip_step()
         return None
-    session.attached.balancer.weigh(reader.size_of)
+    factor = reader.loss_factor()
+    session.account.loss_factor = factor
     with _at_emulated_speed(session):
         if isinstance(session.strategy, ForwardOnly):
-            return optimizer.step(_probe(session, reader, probed))
-        loss = _forward_backward(session, reader, backward)
+            return optimizer.step(_probe(session, reader, probed, factor)) / factor
+        loss = _forward_backward(session, reader, backward, factor)
     session.compute.step(session.attached, session.scaler)
-    return session.compute.whole_loss(loss)
+    return session.compute.whole_loss(loss if factor == 1 else loss / factor)
 
 
 def strategy_lines(session: Session) -> dict[str, str]:
@@ -205,9 +206,9 @@ def _announce(session: Session, corpus: Corpus, order: Order, objective: Objecti
     display.table(GroupRow._fields, table(session.attached.optimizer))
 
 
-def _forward_backward(session: Session, reader: BatchReader, backward: AddPass) -> Tensor:
-    """Computes this worker's part of a step in passes; returns the mean loss."""
-    passes, traffic = reader.passes(), session.world.traffic
+def _forward_backward(session: Session, reader: BatchReader, backward: AddPass, factor: float) -> Tensor:
+    """Computes this worker's part of a step in passes; returns the mean loss times ``factor``."""
+    passes, traffic = reader.passes(factor), session.world.traffic
     total = torch.zeros((), device=session.device)
     for number, each in enumerate(passes):
         with traffic.during("compute", "data"):
@@ -217,13 +218,13 @@ def _forward_backward(session: Session, reader: BatchReader, backward: AddPass) 
     return total
 
 
-def _probe(session: Session, reader: BatchReader, loss: Loss) -> Callable[[], Tensor]:
+def _probe(session: Session, reader: BatchReader, loss: Loss, factor: float) -> Callable[[], Tensor]:
     """Returns a closure that computes the loss of this worker's present batch, with the parameters at the time of each call."""
     inputs, targets = reader.take(reader.indices(session.step, session.attached.balancer.row))
 
     def probe() -> Tensor:
         with session.world.traffic.during("compute", "forward"):
-            return loss(session.attached.model, inputs, targets)
+            return loss(session.attached.model, inputs, targets) * factor
 
     return probe
 

@@ -12,7 +12,8 @@ from disttrain.tasks.data import Dataset, Order
 from disttrain.tasks.data.base import Task
 from disttrain.tasks.objectives.base import Objective
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.builtin_loop.passes import Pass, passes_of, weigher
+from disttrain.training.builtin_loop.passes import Pass, batch_groups, loss_factors, passes_of, weigher
+from disttrain.training.worker.own_data import OwnOrder
 from disttrain.training.worker.session import Session
 
 
@@ -29,20 +30,26 @@ class BatchReader:
     def indices(self, steps_made: int, row: Row, worker: int | None = None) -> Tensor:
         """Returns the sample indices of a worker, by default this one, for the step after ``steps_made`` steps."""
         worker = self._session.world.rank if worker is None else worker
-        return row.indices(worker, partial(slot_of, self._session, self._order, steps_made))
+        order = self._order.of(worker) if isinstance(self._order, OwnOrder) else self._order
+        return row.indices(worker, partial(slot_of, self._session, order, steps_made))
 
-    def size_of(self, worker: int) -> float:
-        """Returns the number of terms, such as tokens, over which a worker's loss in the next step is the mean."""
-        return self._weigh(self.indices(self._session.step, self._balancer.row, worker))
+    def loss_factor(self) -> float:
+        """Returns the factor for this worker's loss in the next step, by which every token of the batch counts alike."""
+        if self._weigh is len:
+            return 1.0
+        session, rank = self._session, self._session.world.rank
+        workers = session.sharing_data if session.config.training.own_data else session.members
+        group = next(each for each in batch_groups(session.strategy, sorted({rank, *workers})) if rank in each)
+        parts = [self.indices(session.step, self._balancer.row, worker) for worker in group]
+        return loss_factors(parts, self._weigh)[group.index(rank)]
 
-    def passes(self) -> list[Pass]:
-        """Returns the passes of the next step."""
-        row = self._balancer.row
-        return self._passes(self._session.step, row, weighs=not row.is_even)
+    def passes(self, factor: float = 1.0) -> list[Pass]:
+        """Returns the passes of the next step, whose loss has this ``factor``."""
+        return self._passes(self._session.step, self._balancer.row, factor)
 
-    def _passes(self, steps_made: int, row: Row, weighs: bool) -> list[Pass]:
+    def _passes(self, steps_made: int, row: Row, factor: float = 1.0) -> list[Pass]:
         size = row.slot // self._session.config.training.gradient_accumulation
-        return passes_of(self.indices(steps_made, row), size, self._weigh if weighs else None, self._balancer.rules.least)
+        return passes_of(self.indices(steps_made, row), size, self._weigh, self._balancer.rules.least, factor)
 
     def take(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         ahead, self._ahead = self._ahead, None  # the prefetch is useless if steps were skipped, or shares have changed
@@ -54,7 +61,7 @@ class BatchReader:
         """Prefetches the first of the passes ``left``, or else of the next step, into pinned memory. Does nothing on a CPU."""
         session = self._session
         if session.device.type == "cuda":
-            following = (left or self._passes(session.step + 1, self._balancer.table.usual(session.step + 2), weighs=False))[0]
+            following = (left or self._passes(session.step + 1, self._balancer.table.usual(session.step + 2)))[0]
             inputs, targets = self._dataset.batch(following.indices)
             self._ahead = following.indices, (inputs.pin_memory(), targets.pin_memory())
 

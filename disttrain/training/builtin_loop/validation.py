@@ -125,7 +125,7 @@ def sum_over_sites(session: Session, row: Tensor, loss: float, samples: int) -> 
     """
     account, world = session.account, session.world
     account.note_validation(loss, samples)
-    row = row / session.num_sharing_data  # workers that hold the same data count once together
+    row = row / len(session.sharing_data)  # workers that hold the same data count once together
     own = torch.cat([row, torch.tensor([[world.rank, loss, samples]], dtype=torch.float64, device="cpu")], dim=1)
     everybody = world.gather(own)[0] if session.strategy.lockstep else own
     for site, its_loss, its_samples in everybody[:, -3:].tolist():

@@ -408,7 +408,7 @@ class Run(Session):
         if isinstance(samples, IterableDataset) or not hasattr(samples, "__len__"):
             raise UserError("training.own_data=true counts each host by its samples: give run.shard() data with a length")
         if "data" not in self._results.own:
-            self.num_sharing_data = count_by_samples(self.attached, len(samples), f"{socket.gethostname()} {len(samples)}")
+            self.sharing_data = count_by_samples(self.attached, len(samples), f"{socket.gethostname()} {len(samples)}")
 
     def _repeated(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yields a loader's batches, epoch after epoch. A resumed run reads and drops the batches that it has used already."""

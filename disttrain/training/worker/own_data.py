@@ -1,5 +1,7 @@
 """Sample order and weighting for hosts that train on data of their own, which the others never see: ``training.own_data``."""
 
+from functools import partial
+
 from torch import Tensor, tensor
 
 from disttrain.core import random
@@ -18,28 +20,33 @@ class OwnOrder(Order):
 
     report = ""
 
-    def __init__(self, dataset: Dataset, size: int, seed: int) -> None:
-        self._order, self._size = make_order(NoneConfig(), dataset, 1, seed), size
+    def __init__(self, dataset: Dataset, size: int, seed: int, worker: int) -> None:
+        self._size = size
+        self._order = make_order(NoneConfig(), dataset, 1, random.key(seed, random.Stream.ORDER, DERIVED, worker))
+        self._build = partial(OwnOrder, dataset, size, seed)
+        self._orders = {worker: self}
 
     def batch(self, step: int, batch_size: int, workers: Tensor) -> Tensor:
         return self._order.batch(step, batch_size // self._size, tensor([0]))
 
+    def of(self, worker: int) -> "OwnOrder":
+        """Returns the order of any worker that has the same data."""
+        if worker not in self._orders:
+            self._orders[worker] = self._build(worker)
+        return self._orders[worker]
 
-def own_seed(seed: int, worker: int) -> int:
-    return random.key(seed, random.Stream.ORDER, DERIVED, worker)
 
-
-def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
+def count_by_samples(attached: Attachment, samples: int, identity: str) -> list[int]:
     """Weights every host's updates by its number of ``samples``. All workers must call it.
 
-    Workers with the same ``identity`` have the same data, and split that weight. Returns the number of workers that have this
-    worker's data.
+    Workers with the same ``identity`` have the same data, and split that weight. Returns the workers that have this worker's
+    data.
     """
     balancer, strategy, world = attached.balancer, attached.strategy, attached.world
     balancer.keep_own_batches()
     if world.elastic:
         sharing = world.once(_sites_of_this_host)
-        importance = {world.rank: samples / sharing}
+        importance = {world.rank: samples / len(sharing)}
     else:
         everybody = world.exchange_metadata({"samples": samples, "identity": identity})
         identities = [each["identity"] for each in everybody]
@@ -48,11 +55,11 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> int:
             raise UserError("training.own_data=true: under strategy.inner=fsdp, the workers of a group need the same data. Keep "
                             "each group on one host, or set strategy.inner=zero1")  # fmt: skip
         importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
-        sharing = identities.count(identity)
-    balancer.count_by_data(importance, samples, balancer.table.slot * sharing)
+        sharing = [worker for worker, each in enumerate(identities) if each == identity]
+    balancer.count_by_data(importance, samples, balancer.table.slot * len(sharing))
     return sharing
 
 
-def _sites_of_this_host(world: World) -> int:
+def _sites_of_this_host(world: World) -> list[int]:
     assert isinstance(world, ElasticWorld)
-    return sum(site_slot.place == world.site_slot.place for site_slot in world.site_slots.values())
+    return [site for site, site_slot in world.site_slots.items() if site_slot.place == world.site_slot.place]

@@ -97,7 +97,8 @@ class Session:
         self._recorded = 0
         self.site_validation_sums: dict[int, Tensor] = {}  # the sums of each site's last validation on its own data
         self.scores: dict[str, float] = {}  # the metrics over all sites, which choose the best weights
-        self.num_sharing_data = 1  # the workers with the same own data as this one; those data count once
+        self.sharing_data = [world.rank]  # the workers with the same own data as this one; those data count once
+        self.members = list(range(world.size))  # the workers after the last step, as all processes of this worker know them
         self.precision = Precision(*world.shard_group.from_leader(lambda: config.precision_on(self.device)))
         self.scaler = torch.amp.GradScaler("cpu", enabled=False)
         self.kept, self.pass_size = KeptObjects(), PassSize()
@@ -139,8 +140,8 @@ class Session:
             member.write_rounds_to(self.folder)
             if member.ticks is not None and member.log.run_state.spec.config:  # so stop_after is the same on all
                 member.ticks.planned_end = self.stopping.at
-        for warning in filter(None, [self.strategy.warning, self._results.best.warning]):
-            self._results.warn(warning)
+        if self.strategy.warning:
+            self._results.warn(self.strategy.warning)
         seed_worker(self._process.seed(config.training.seed), world.rank)
         return self.attached.model, self.attached.optimizer
 
@@ -253,7 +254,7 @@ class Session:
         self._results.write_shares_if_changed(self.account)
         if counts.updates == 1:
             self._checkpoints.state.check_the_optimizer()
-        stops, is_finished = self._from_leader(lambda: (status.stop, status.finished))
+        stops, is_finished, self.members = self._from_leader(lambda: (status.stop, status.finished, self.world.members))
         if stops:
             self.stopping.interrupt(step, is_finished)
         self._tracing.end_step(step)

@@ -232,7 +232,7 @@ def test_simulate_takes_speeds_and_its_ddp_is_the_whole_batch_on_one_worker(tmp_
 def test_no_pass_is_larger_than_with_equal_shares_and_each_counts_by_its_weight():
     passes = passes_of(torch.arange(10), 4, lambda indices: int((indices >= 4).sum()))
     assert [(each.indices.tolist(), each.divisor) for each in passes] == [([4, 5, 6], 2.0), ([7, 8, 9], 2.0)]
-    assert [len(each.indices) for each in passes_of(torch.arange(5), 2, least=2)] == [3, 2]
+    assert [len(each.indices) for each in passes_of(torch.arange(5), 2, len, least=2)] == [3, 2]
 
 
 @pytest.mark.parametrize("where", ["forward", "backward"])

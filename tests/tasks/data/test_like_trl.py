@@ -1,4 +1,4 @@
-"""Tokens and targets are those in the batches of TRL's own trainers, for every form of row."""
+"""Tokens and targets are those in the batches of TRL's own trainers, unless a token spans prompt and answer there."""
 
 import json
 import re
@@ -26,7 +26,7 @@ RESULT = {"role": "tool", "content": "It is on page 3."}
 SINGLE = {
     "text": [
         lambda q, a, b: {"prompt": q, "completion": f" {a}"},
-        lambda q, a, b: {"prompt": f"{q} ", "completion": a},
+        lambda q, a, b: {"prompt": f"{q}\n", "completion": a},
         lambda q, a, b: {"prompt": q, "completion": f" {a}<|im_end|>"},
     ],
     "whole text": [lambda q, a, b: {"text": f"{q} {a}"}, lambda q, a, b: {"text": f"{b}<|im_end|>"}],
@@ -44,7 +44,7 @@ SINGLE = {
 PAIRS = {
     "text": [
         lambda q, a, b: {"prompt": q, "chosen": f" {a}", "rejected": f" {b}<|im_end|>"},
-        lambda q, a, b: {"prompt": f"{q} ", "chosen": a, "rejected": f"\n{b}"},
+        lambda q, a, b: {"prompt": q, "chosen": f" {a}", "rejected": f"\n{b}"},
     ],
     "turns": [
         lambda q, a, b: {"prompt": [user(q)], "chosen": [assistant(a)], "rejected": [assistant(b)], "tools": None},

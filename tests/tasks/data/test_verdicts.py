@@ -41,10 +41,19 @@ def test_answers_with_a_bad_label_are_dropped_and_counted(build, column, good, b
     assert "not read" not in corpus.description
 
 
-def test_a_label_that_may_be_a_class_is_named_and_not_obeyed(build):
-    corpus = build(labelled("label", 1, 0), tokenizer="bytes")
-    assert answers(corpus) == {b"ok", b"bad"}
-    assert "3 rows are imitated although label is 0, negative or no: if that marks a bad answer, set" in corpus.description
+@pytest.mark.parametrize(("good", "bad"), [(1, 0), ("1.0", "-1"), ("yes", "No")])
+def test_a_label_that_may_be_a_class_is_refused_until_the_user_decides(build, good, bad):
+    with pytest.raises(ValueError, match=rf"line 2: label is {bad}, which may .* data.label=label .* data.label=null"):
+        build(labelled("label", good, bad), tokenizer="bytes")
+    assert answers(build(labelled("label", good, bad), tokenizer="bytes", label=None)) == {b"ok", b"bad"}
+
+
+@pytest.mark.parametrize("classes", [("1", "0"), ("true", "false")])
+def test_a_label_that_is_the_answer_is_no_verdict(build, classes):
+    assert answers(build(labelled("label", *classes), tokenizer="bytes", answer="label")) == set(map(str.encode, classes))
+
+
+def test_labels_can_be_ignored(build):
     corpus = build(labelled("label", True, False), tokenizer="bytes", label="")
     assert answers(corpus) == {b"ok", b"bad"}
     assert corpus.description.endswith("; columns that are not read: label")
@@ -64,9 +73,12 @@ def test_a_named_label_must_be_there_and_be_a_verdict(build):
     assert "3 rows are imitated although good is empty" in said
 
 
-def test_a_chosen_answer_that_is_probably_the_worse_one_is_counted(build):
-    lines = [{"prompt": f"{n}?", "chosen": "a", "rejected": "b", "preference": n / 4} for n in range(4)]
-    assert "2 rows are imitated although preference is below 0.5" in build(lines, tokenizer="bytes", answer="chosen").description
+def test_a_chosen_answer_that_is_probably_the_worse_one_is_dropped(build):
+    lines = [{"prompt": f"{n}?", "chosen": str(n), "rejected": "b", "preference": n / 4} for n in range(4)]
+    corpus = build(lines, tokenizer="bytes", answer="chosen")
+    assert answers(corpus) == {b"2", b"3"}
+    assert "2 rows are dropped, as preference is below 0.5" in corpus.description
+    assert len(answers(build(lines, tokenizer="bytes", answer="chosen", label=None))) == 4
 
 
 def corrected(**mark):

@@ -1,9 +1,9 @@
-"""``checkpoint.best`` keeps the highest of a score and the lowest of a loss, and says what it does with any other name."""
+"""``checkpoint.best`` keeps the highest of a score and the lowest of a loss, and refuses to guess for any other name."""
 
 import pytest
 
 from disttrain.config import ConfigError, RunConfig, amended
-from disttrain.core.versions import CHECKPOINT
+from disttrain.core.versions import CHECKPOINT, CONFIG
 from disttrain.training.checkpoint.best import Best
 
 
@@ -18,22 +18,23 @@ def step_of_the_best(best):
 )
 def test_the_highest_score_is_the_best(name):
     assert step_of_the_best(Best(name)) == 1
-    assert not Best(name).warning
 
 
 @pytest.mark.parametrize("name", ["validation_loss", "perplexity", "eval_wer", "top5_error"])
 def test_the_lowest_cost_is_the_best(name):
     assert step_of_the_best(Best(name)) == 2
-    assert not Best(name).warning
 
 
 @pytest.mark.parametrize(
     ("name", "taken"), [("wins", "lowest"), ("dice_loss", "lowest"), ("neg_reward", "lowest"), ("myaccuracy", "highest")]
 )
-def test_an_unknown_name_is_told_its_direction_until_that_is_set(name, taken):
-    assert f"its {taken} value are kept: set checkpoint.best_is" in Best(name).warning
-    assert not Best(name, "highest").warning
+def test_an_unknown_name_needs_its_direction_and_a_stored_run_keeps_the_guess(name, taken):
+    with pytest.raises(ConfigError, match=f"best_is: the name {name} does not tell .* set lowest or highest"):
+        amended(RunConfig(), [f"checkpoint.best={name}"]).check_world(1)
+    amended(RunConfig(), [f"checkpoint.best={name}", "checkpoint.best_is=highest"]).check_world(1)
     assert step_of_the_best(Best(name, "highest")) == 1
+    stored = {"checkpoint": {"best": name, "best_is": None}, "format": 13}
+    assert CONFIG.upgraded(stored, "it")["checkpoint"]["best_is"] == taken
 
 
 def test_a_direction_needs_a_metric():
