@@ -169,7 +169,11 @@ def with_only_statistics(tree: Stored, fresh: Fresh = None) -> Stored:
 def federated_of_0_5(tree: Stored) -> Stored:
     """A real round could have one site, and ``federate`` merged every buffer that changes."""
     section = tree.get("federated")
-    return tree | {"federated": {"min_sites": 1, "buffers": "average"} | section} if isinstance(section, dict) else tree
+    if not isinstance(section, dict):
+        return tree
+    if section.get("decentralized") is not None:  # it uses neither setting, and its hosts compare them
+        return tree | {"federated": {key: value for key, value in section.items() if key != "buffers"}}
+    return tree | {"federated": {"min_sites": 1, "buffers": "average"} | section}
 
 
 def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:

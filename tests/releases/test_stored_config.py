@@ -150,7 +150,8 @@ def test_the_command_that_began_a_run_takes_nothing(monkeypatch):
     monkeypatch.chdir(folder_of(newest()))
     for name in STORED[newest()]["runs"]:
         loaded = load_config(f"configs/{name}.yaml", [f"run.directory=stopped/{name}", "training.resume=auto"])
-        assert not [notice for notice in loaded.notices if "stays" in notice], name
+        of_one_host = ("federated.min_sites", "federated.buffers")  # only a simulation with a server takes these
+        assert not [notice for notice in loaded.notices if "stays" in notice and not notice.startswith(of_one_host)], name
 
 
 # --- retired settings ----------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from tests.releases import surface
 from tests.releases.archives import folder_of, newest
 
 UPGRADE_STEPS = (
+    'federated.buffers has the default "statistics", and had "average"',
     "data[answers].sequence_length has the default null, and had 128",
     'data[answers].label has the default "auto", and had null',
     "data[preferences].sequence_length has the default null, and had 128",
