@@ -328,3 +328,44 @@ def test_a_trainer_can_be_pickled_for_ddp_spawn(tmp_path):
     copy = pickle.loads(pickle.dumps(prepared(tmp_path, workers=1, max_epochs=1)[0]))
     fit(copy)
     assert copy.callbacks[-1].handle.attached.counts.steps == 8
+
+
+def clipped(folder, strategy, settings, hooks):
+    """Returns the norms of the gradients that the optimizer applies, and the weights. All gradients exceed the bound."""
+    package, received, norms = library(), said(), []
+    module = regression()
+    module.__class__ = type("Hooked", (type(module),), dict.fromkeys(hooks, lambda *_: None))
+    silent = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+    trainer = package.Trainer(
+        accelerator="cpu", devices=2, strategy="ddp", use_distributed_sampler=False, max_epochs=6, gradient_clip_val=0.01,
+        limit_val_batches=0, default_root_dir=folder, **silent,
+    )  # fmt: skip
+    exchange = disttrain.attach(trainer, strategy=strategy, **settings)
+
+    def note(*_):
+        gradients = [each.grad for each in module.net.parameters() if each.grad is not None]
+        if gradients:
+            norms.append((float(nn.utils.get_total_norm(gradients)), exchange.attached.route.waits_for_the_step))
+
+    optimizer = module.configure_optimizers()
+    optimizer.register_step_post_hook(note)
+    module.configure_optimizers = lambda: optimizer
+    fit(trainer, module)
+    return norms, digest(module), received()
+
+
+SLOW_LINK = {"link": "75kbit", "step_time": "1s"}
+
+
+@pytest.mark.parametrize(("strategy", "settings"), [("ddp_cast", {"delay": 1, "delay_after": 2}), ("auto", SLOW_LINK)])
+def test_under_a_delay_the_mean_is_clipped(launched, tmp_path, strategy, settings):
+    (norms, weights, words), (_, other, _) = launched(2, clipped, tmp_path, strategy, settings, ())
+    assert weights == other
+    assert sum(is_delayed for _, is_delayed in norms) > 10, words
+    assert [norm for norm, _ in norms] == pytest.approx([0.01] * len(norms), rel=1e-3)
+
+
+def test_auto_does_not_delay_gradients_on_which_a_module_may_act(launched, tmp_path):
+    norms, _, words = launched(2, clipped, tmp_path, "auto", SLOW_LINK, ("on_after_backward",))[0]
+    assert not any(is_delayed for _, is_delayed in norms)
+    assert "does not know this loop" in words

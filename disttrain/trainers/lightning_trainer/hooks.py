@@ -30,6 +30,7 @@ from disttrain.recording.run_folder import RunFolder
 from disttrain.trainers import worker_files
 from disttrain.trainers.hosted import HostedTraining, as_begun, enter_as_site, membership_of
 from disttrain.trainers.lightning_trainer.averages import Averages
+from disttrain.trainers.lightning_trainer.clipping import Clipping, changes_gradients_itself
 from disttrain.trainers.lightning_trainer.skips import LightningSkips, batch_size_of
 from disttrain.trainers.lightning_trainer.validation import LightningValidation
 from disttrain.trainers.site_seeds import vary_sample_order
@@ -132,7 +133,9 @@ class LightningHooks:
         hashes = self._request.tokenizer or tokenizer_metadata(tokenizer)
         request = replace(self._request, steps=steps, scaler=scaler, batch_size=batch_size, tokenizer=hashes)
         steps_by_itself = type(pl_module).optimizer_step is not import_module(self._package).LightningModule.optimizer_step
-        request = replace(request, is_a_known_loop=pl_module.automatic_optimization and not steps_by_itself)
+        is_plain = pl_module.automatic_optimization and not changes_gradients_itself(import_module(self._package), trainer)
+        request = replace(request, is_a_known_loop=is_plain and not steps_by_itself)
+        request = replace(request, hands_over_clipping=is_plain and self._site is None)
         if self._site is not None and isinstance(data := getattr(trainer.train_dataloader, "dataset", None), Sized):
             request = replace(request, samples=request.samples or len(data) or None)
         start = begin if self._site is None else self._site.begin
@@ -151,6 +154,7 @@ class LightningHooks:
         self._logged_step = trainer.global_step
         training.resume(saved, _files_of(trainer.ckpt_path))
         self._skips = LightningSkips(trainer, training)
+        self._clipping = Clipping(import_module(self._package), trainer, training)
         self._averages = Averages(trainer.callbacks, training)
         if output is not None and "://" not in str(output) and trainer.is_global_zero:
             training.open_records(Path(output), request.strategy, {"model": {"name": type(pl_module).__name__}})
@@ -203,6 +207,7 @@ class LightningHooks:
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._training.attached.update_ddp_sync()  # under manual optimization, Lightning re-enables DDP's sync in every batch
+        self._clipping.begin_batch()
         self._skips.begin_batch(batch_idx)
         ends_epoch = trainer.is_last_batch or batch_idx + 1 >= trainer.num_training_batches
         self._in_last_batch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
