@@ -7,6 +7,7 @@ import signal
 import sys
 import tempfile
 import threading
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_slow = item.get_closest_marker("slow") or config.getoption("--all-examples")  # four times as many as usual
         if is_slow and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Skips a test in which disttrain has refused to shard by an older torch, as under ``make test-oldest``."""
+    report = yield
+    is_refused = report.failed and "sharding needs torch 2.13" in report.longreprtext + report.capstdout + report.capstderr
+    if is_refused and torch.__version__ < "2.13":
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), item.location[1] or 0, "disttrain shards only by torch 2.13 or newer")
+    return report
 
 
 @pytest.fixture(autouse=True)

@@ -18,6 +18,7 @@ from torch.distributed import ProcessGroup, get_world_size
 from disttrain.core.log import logger
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.paging import Paging
+from disttrain.driver.sharded.unused import refuse_older_torch
 
 LARGE = 100_000_000
 """The number of parameters outside the blocks from which we warn that every process holds them whole during a pass."""
@@ -37,6 +38,7 @@ def build_sharded(build: Callable[[], nn.Module], mesh: Any, group: ProcessGroup
 
     ``group`` connects them by gloo: the module is built on the CPU, from which the mesh's own group may be unable to send.
     """
+    refuse_older_torch(mesh)  # before the long build
     paging = Paging(group)
     paging_if_needed = paging if mesh.size() > 1 else nullcontext()
     with paging_if_needed, _environment_flag(LOADS_IN_ONE_THREAD):
@@ -50,13 +52,17 @@ def shard(
     mesh: Any,
     make_whole: Callable[[Iterable[Tensor] | None], None] = lambda _: None,
     ignored: Set[nn.Parameter] = frozenset(),
+    uses_all_parameters: bool = False,
 ) -> None:
     """Moves a module to the mesh's device block by block, and shards each at once. ``ignored`` parameters stay as they are.
 
-    ``make_whole`` gathers a block's paged tensors before it is sharded; with None, it gathers all that are left.
+    ``make_whole`` gathers a block's paged tensors before it is sharded; with None, it gathers all that are left. A torch before
+    2.13 is refused, unless every pass is known to use all parameters.
     """
     from torch.distributed.fsdp import fully_shard  # takes a second to import
 
+    if not uses_all_parameters:
+        refuse_older_torch(mesh)
     _refuse_unshardable((name, p) for name, p in module.named_parameters() if p not in ignored)
     _warn_if_mostly_whole(module)
     for block in blocks_of(module):

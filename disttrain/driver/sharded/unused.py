@@ -16,17 +16,35 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain.core.dtensors import fsdp_modules_of, is_sharded, reshard, shard_of
+from disttrain.core.errors import UserError
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
+SENDS_ZEROS = "set_reduce_scatter_unused_params"
+"""The method of FSDP's modules that torch 2.13 has added."""
+MIXES_UP_EXPERTS = (
+    "sharding needs torch 2.13 or newer, because earlier versions mix up the gradients of parameters that only some processes "
+    "use, such as experts: upgrade torch, or train without sharding"
+)
 _HOOKED = WeakSet[nn.Module]()
 
 
+def refuse_older_torch(mesh: Any) -> None:
+    """Raises a UserError before disttrain shards a model by a torch that cannot send the zeros."""
+    from torch.distributed.fsdp import FSDPModule  # takes a second to import
+
+    if mesh.size() > 1 and not hasattr(FSDPModule, SENDS_ZEROS):
+        raise UserError(MIXES_UP_EXPERTS)
+
+
 def reduce_unused_parameters(module: nn.Module) -> None:
-    """Installs the hooks, once for each module. Does nothing for a single process, or with a torch that cannot send the zeros."""
+    """Installs the hooks, once for each module. Does nothing for a single process.
+
+    A module that the program has sharded by an older torch stays as it is under FSDP alone.
+    """
     reshard(module)
     trained: Any = next((p for p in module.parameters() if p.requires_grad and is_sharded(p)), None)
-    parts = [part for part in fsdp_modules_of(module) if hasattr(part, "set_reduce_scatter_unused_params")]
+    parts = [part for part in fsdp_modules_of(module) if hasattr(part, SENDS_ZEROS)]
     if trained is None or trained.device_mesh.size() == 1 or module in _HOOKED:
         return
     _HOOKED.add(module)

@@ -60,7 +60,7 @@ def _whole(name: str, module: nn.Module, **settings: Any) -> Begun:
 
 def _sharded(mesh: Any, name: str | None, module: nn.Module, **settings: Any) -> Begun:
     """Without the ``name`` of a strategy, torch averages by itself."""
-    shard(module, mesh)
+    shard(module, mesh, uses_all_parameters=True)
     optimizer = torch.optim.AdamW(module.parameters(), lr=3e-3)
     if name is None:
         return Begun(module, optimizer, lambda: module)

@@ -65,7 +65,7 @@ def check_sharded(device: torch.device) -> str:
     precision = fastest_on(device, may_scale=False) if device.type == "cuda" else Precision("bf16")
     mesh = bound_mesh(device, TIMEOUT)
     model, whole = _Network(), _Network()
-    shard(model, mesh)
+    shard(model, mesh, uses_all_parameters=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     exchange = attach(model, optimizer, "ddp")
     _train(model, optimizer, precision, device)
