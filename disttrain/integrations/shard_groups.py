@@ -3,20 +3,15 @@
 FSDP exchanges inside a shard group, and the strategy between shard groups. `meshes.py` finds the shard groups, and picks one of
 these classes.
 
-They add to `driver/sharded/` the refusals and warnings that a loop with ``attach`` needs.
+They add to `driver/sharded/` the refusals that a loop with ``attach`` needs.
 """
-
-from collections.abc import Callable
 
 from torch import nn
 from torch.optim import Optimizer
 
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.model_state.copies import averages_of
-from disttrain.driver.model_state.weights import Take
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.sharded.model import start_from_one_model
 from disttrain.driver.sharded.own_shards import OwnShards
@@ -55,14 +50,6 @@ class FixedShardGroup(ExchangedWeights):
                             "them before the first step and exchange.load_state_dict(), or after the last step")  # fmt: skip
         super().begin_step(steps_made)
 
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
-        super().merge(catch_up, take)
-        if averages_of(self.module):
-            logger.warning("this worker is sharded, so the workers' averages of the weights are not merged: each keeps its own")
-
-    def merge_average(self, average: nn.Module) -> None:
-        raise UserError("merge_average() needs whole models, and the workers' are sharded: leave it out")
-
 
 class ShardedStarter(Starter):
     """Starts a strategy among sharded workers. ``part`` is what this process has of its worker's model."""
@@ -99,11 +86,6 @@ def part_of(
         part = part_for(module, request.strategy, shard_group or ShardGroup(), has_peers)
     check_sharded(module, optimizer, request)
     start_from_one_model(module, part.shard_group)
-    known_packages = ("torch.optim.", "disttrain.")
-    foreign = [member for member in members_of(optimizer) if not type(member).__module__.startswith(known_packages)]
-    if part.shard_group.is_leader and foreign:
-        logger.warning(f"if {type(foreign[0]).__name__} keeps copies of the weights, as schedule-free ones do, use another: "
-                       "in a sharded worker they do not follow the rounds")  # fmt: skip
     return part
 
 

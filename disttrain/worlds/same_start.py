@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from disttrain.core.batching import in_batches
 from disttrain.core.complex_pairs import as_reals
+from disttrain.core.dtensors import gathered, overwrite
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import checksum, has_inner_tensors, sha256_of
 from disttrain.core.log import logger
@@ -102,7 +103,7 @@ def make_equal(
     """Overwrites the tensors that differ between workers with worker 0's; with ``average``, floats with their mean.
 
     A worker's floats do not count if it is not trusted, or if they are not finite or huge, unless that holds for all workers.
-    Returns the names of the tensors that differed.
+    Sharded tensors are gathered, a few at a time. Returns the names of the tensors that differed.
     """
     receivers, widened, _ = _compare(tensors, world)
     sent = {name: as_reals(tensors[name]) for name in receivers} | widened
@@ -143,7 +144,9 @@ def _narrow(tensors: Mapping[str, Tensor], widened: Mapping[str, Tensor]) -> Non
 
 def _is_valid_among_diverged(tensors: Sequence[Tensor], world: World, is_trusted: bool) -> bool | None:
     """Returns whether this worker's tensors are trusted, finite and not huge; None if that holds for all workers, or for none."""
-    own = torch.tensor([[float(tensor.abs().max()) if is_trusted else math.inf for tensor in tensors]], device="cpu")
+    own = torch.tensor([[float(gathered(tensor).abs().max()) for tensor in tensors]], device="cpu")
+    if not is_trusted:
+        own.fill_(math.inf)
     own = own.nan_to_num(nan=math.inf, posinf=math.inf)
     peaks = world.gather(own)[0]  # [workers, tensors]
     limits = MOST_RATIO * peaks.amin(0).clamp(min=1)
@@ -207,7 +210,7 @@ def _with_other_dtypes(tensors: Mapping[str, Tensor], world: World) -> dict[str,
     indices = {name: index for index, name in enumerate(tensors) if len({kinds[index] for kinds in exacts}) > 1}
     if not indices:  # the worker that differed has just left the elastic run
         return {}
-    samples = world.gather(torch.stack([sample_of(tensors[name], SAMPLED) for name in indices])[None])[0]
+    samples = world.gather(torch.stack([sample_of(gathered(tensors[name]), SAMPLED) for name in indices])[None])[0]
     are_close = equal_up_to_rounding(samples, samples[:1]).all(0)
     differ = dict(zip(indices, (~are_close).tolist(), strict=True))
     for name, index in indices.items():
@@ -312,13 +315,13 @@ class _Transfer:
     def overwrite(self, tensors: Sequence[Tensor], primitive: Callable[[Tensor], Tensor], dtype: torch.dtype) -> None:
         """Passes the tensors' memory, viewed as ``dtype``, through the collective ``primitive``, and writes the result back."""
         for batch in in_batches(tensors, lambda each: each.nbytes, MESSAGE_BYTES):  # every message costs a round trip
-            parts = [tensor.detach().cpu().contiguous().reshape(-1).view(dtype) for tensor in batch]
+            parts = [gathered(tensor.detach()).cpu().contiguous().reshape(-1).view(dtype) for tensor in batch]
             packed = torch.cat(parts)
             for message in packed.split(MESSAGE_BYTES // dtype.itemsize):
                 message.copy_(primitive(message[None]).view(-1))
                 self._advance(message.nbytes)
             for tensor, part in zip(batch, packed.split([len(part) for part in parts]), strict=True):
-                tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # a clone is aligned for any dtype
+                overwrite(tensor, part.clone().view(tensor.dtype).view(tensor.shape))  # a clone is aligned for any dtype
 
     def _advance(self, num_bytes: int) -> None:
         self._done_bytes += num_bytes

@@ -193,7 +193,6 @@ def refusals(world):
         "differ in strategy.period": lambda: attach(mesh_of(2, 2)["b"], "diloco", period=2 + site),
         "loaded in the middle": lambda: in_the_middle(lambda loop: loop.load(0.0), [2]),
         "loaded after the last step": lambda: in_the_middle(lambda loop: loop.load(float(site)), []),
-        "needs whole models.*leave it out": lambda: Loop(TWO_BY_TWO).exchange.merge_average(Odd()),
     }
     for words, mistake in mistakes.items():
         with pytest.raises(UserError, match=words):
@@ -203,7 +202,7 @@ def refusals(world):
 
 @slow
 def test_all_processes_refuse_what_cannot_work(workers):
-    assert workers(4, refusals) == [9] * 4
+    assert workers(4, refusals) == [8] * 4
 
 
 def beside_a_whole_model(world):

@@ -12,7 +12,6 @@ from disttrain.core.dtensors import is_sharded
 from disttrain.core.errors import UserError
 from disttrain.worlds.packing import unpack
 from disttrain.worlds.shard_group import ShardGroup
-from tests.integrations.hosts import said
 from tests.integrations.sharded_site import AUTO, ISOTROPIC, STEPS, LoneSite, a_line, model_in
 from tests.optim.sharded_modules import give_gradients, mesh_of
 
@@ -121,7 +120,7 @@ def test_a_site_that_ends_early_has_the_same_result(workers, folder):
 def with_an_average_and_loaded_weights(world, folder):
     from torch.distributed.fsdp import fully_shard
 
-    average, words = torch.optim.swa_utils.AveragedModel(model_in(None)), said()
+    average = torch.optim.swa_utils.AveragedModel(model_in(None))
     fully_shard(average.module, mesh=mesh_of(2))
     site = LoneSite(world, folder, "sgd", ISOTROPIC)
     site.train_to(STEPS)
@@ -129,14 +128,12 @@ def with_an_average_and_loaded_weights(world, folder):
     with site.exchange.exported():
         assert not site.weights.any()
     site.exchange.finish()
-    return site.weights, words()
+    return site.weights
 
 
 @slow
-def test_weights_that_are_loaded_at_the_end_stay_and_an_average_is_said_to_be_the_sites_own(workers, folder):
-    weights, words = workers(2, with_an_average_and_loaded_weights, folder)[0]
-    assert not weights.any()
-    assert "averages of the weights are not merged" in words
+def test_weights_that_are_loaded_at_the_end_stay(workers, folder):
+    assert not workers(2, with_an_average_and_loaded_weights, folder)[0].any()
 
 
 def through_a_snapshot_after_an_evaluation(world, folder):

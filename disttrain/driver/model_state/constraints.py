@@ -8,7 +8,7 @@ exact mean of the workers' own values. That mean lies between their values, and 
 This costs one uncompressed exchange of these parameters, at the end. Without such writes, only one bit for each parameter is
 sent.
 
-``in_vector.py`` calls :class:`Constraints` around each step.
+``in_vector.py`` calls :class:`Constraints` around each step, and `../sharded/constraints.py` has a subclass for shards.
 """
 
 from collections.abc import Iterator, Sequence
@@ -48,24 +48,39 @@ class Constraints:
         self._sums: Tensor | None = None  # the blocks' checksums after the last step; None once they have been compared
         self._steps_left = torch.zeros(0, device="cpu")  # for each block, the steps for which its last write still counts
 
+    def _checksums(self) -> Tensor:
+        return block_sums(self._strategy.x)
+
+    def _by_parameter(self, blocks: Tensor) -> Tensor:
+        """Returns for each of the model's parameters whether it has entries in the marked ``blocks``."""
+        return torch.stack([blocks[_blocks_of(param)].any() for param in self._strategy.layout.params])
+
     def after_step(self) -> None:
         if rounds_of(self._strategy).merge_lane is not None:
-            self._sums = block_sums(self._strategy.x)
+            self._sums = self._checksums()
 
     def written_since_the_step(self) -> bool:
-        return self._sums is not None and not torch.equal(self._sums, block_sums(self._strategy.x))
+        return self._sums is not None and not torch.equal(self._sums, self._checksums())
 
     def before_step(self) -> None:
         """Notes the blocks that the script has changed since :meth:`after_step`."""
         if self._sums is None:
             return
         before = self._sums
-        now = block_sums(self._strategy.x)
+        now = self._checksums()
         self._sums = None
         if self._steps_left.shape != now.shape:  # at first, and when the vector was laid out anew
             self._steps_left = torch.zeros_like(now)
         if before.shape == now.shape:
             self._steps_left.sub_(1).masked_fill_(now != before, write_lifetime_steps(self._strategy))
+
+    def _written_lately(self, lane: Lane, params: Sequence[ParameterSlice]) -> list[ParameterSlice]:
+        """Returns those of the model's parameters that any worker has written to. All workers must call it."""
+        self.before_step()
+        own = self._by_parameter((self._steps_left > 0).cpu())
+        packed_bits = lane.gather(pack(own[None], 1))[0]  # [workers, bytes], with 1 bit for each parameter
+        flags = unpack(packed_bits, len(params), 1).any(0).tolist()
+        return [param for param, is_written in zip(params, flags, strict=True) if is_written]
 
     def finish(self) -> Tensor:
         """Returns the strategy's result ``[1, d]``, with the workers' mean in parameters that any of them has written to."""
@@ -73,11 +88,7 @@ class Constraints:
         lane = rounds_of(strategy).merge_lane
         if lane is None:
             return strategy.finish()
-        self.before_step()
-        params = strategy.layout.params
-        written_lately = (self._steps_left > 0).cpu()
-        written_here = torch.stack([written_lately[_blocks_of(param)].any() for param in params])
-        written = written_by_anybody(lane, params, written_here)
+        written = self._written_lately(lane, strategy.layout.params)
         if not written:
             return strategy.finish()
         held = torch.cat([param.flat(strategy.x) for param in written], dim=1)  # before finish(), which may change the vector
@@ -97,13 +108,6 @@ def _blocks_of(param: ParameterSlice) -> slice:
 def write_lifetime_steps(strategy: Strategy) -> int:
     """Returns the steps for which a write counts."""
     return max(LEAST_STEPS, ROUNDS * strategy.period)
-
-
-def written_by_anybody(lane: Lane, params: Sequence[ParameterSlice], own: Tensor) -> list[ParameterSlice]:
-    """Returns the parameters that any worker has written to. ``own`` has this worker's bit for each."""
-    packed_bits = lane.gather(pack(own[None], 1))[0]  # [workers, bytes], with 1 bit for each parameter
-    flags = unpack(packed_bits, len(params), 1).any(0).tolist()
-    return [param for param, is_written in zip(params, flags, strict=True) if is_written]
 
 
 def means_of(

@@ -20,7 +20,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.core.consensus import is_averaged
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.hashes import checksum
 from disttrain.core.log import logger
@@ -28,7 +27,7 @@ from disttrain.core.parameters import Layout, ParameterVector
 from disttrain.core.shared_memory import held_elsewhere
 from disttrain.core.wrapping import replaced
 from disttrain.driver.model_state.constraints import Constraints, block_sums, write_lifetime_steps
-from disttrain.driver.model_state.copies import OptimizerCopies, differing_average, merge_average, merge_common
+from disttrain.driver.model_state.copies import OptimizerCopies, merge_copies
 from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_indices, written_result
 from disttrain.driver.model_state.state_dicts import keep_writes
 from disttrain.driver.model_state.weights import ModelWeights, Take
@@ -371,12 +370,8 @@ class WeightsInVector(WholeWeights):
 
     @torch.no_grad()
     def merge_copies(self, world: World, average: bool = True) -> None:
-        merge_common({name: copy for name, (_, copy) in self._copies.found().items()}, world, "optimizers' weights", average)
-        frozen = {name: p for name, p in self._named().items() if is_averaged(p) and id(p) not in self._trained_ids}
-        make_equal(frozen, world, average, what="frozen parameters")
-        averaged_model = differing_average(self.module, world)
-        if averaged_model is not None:
-            merge_average(averaged_model, world, average_buffers=buffer_policy(self.strategy) == "average", takes_mean=average)
+        frozen = {name: p for name, p in self._named().items() if id(p) not in self._trained_ids}
+        merge_copies(self.module, self._copies, frozen, world, buffer_policy(self.strategy) == "average", average)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 

@@ -106,7 +106,7 @@ class Overwrites:
     """Distinguishes weights that a script has loaded in place after a step from clamped, masked or normalised ones.
 
     A parameter counts as loaded if two things hold. More than half of its sampled entries have changed, which a clamp or a mask
-    rarely does. And it was not overwritten in several recent steps, as a normalised one is.
+    rarely does. And the script has not changed any of them in several recent steps, as a tight clamp or a normalisation does.
 
     ``sample`` returns the entries ``[parameters, SAMPLED]`` at :func:`sampled_indices`. Only :meth:`is_a_load` waits for a GPU.
     """
@@ -122,9 +122,10 @@ class Overwrites:
         self.last_sample = self.sample()
 
     def before_step(self, decay_steps: int) -> None:
-        """Counts the parameters that were overwritten since the last step. Each count fades in about ``decay_steps``."""
+        """Counts the parameters that were written to since the last step. Each count fades in about ``decay_steps``."""
         if self.last_sample is not None:
-            self._recent_overwrites = self._recent_overwrites * (1 - 1 / decay_steps) + self._overwritten(self.last_sample)
+            were_written = self._num_changed(self.last_sample) > 0
+            self._recent_overwrites = self._recent_overwrites * (1 - 1 / decay_steps) + were_written
             self.last_sample = None
 
     def is_a_load(self) -> bool:
@@ -132,13 +133,13 @@ class Overwrites:
         if self.last_sample is None:
             return False
         is_rare = self._recent_overwrites <= 1
-        are_loaded = self._overwritten(self.last_sample) & is_rare
+        are_loaded = (self._num_changed(self.last_sample) > SAMPLED // 2) & is_rare
         return bool(are_loaded.any())
 
-    def _overwritten(self, last_sample: Tensor) -> Tensor:
-        """Returns for each parameter whether more than half of its sampled entries differ from ``last_sample``."""
+    def _num_changed(self, last_sample: Tensor) -> Tensor:
+        """Returns for each parameter how many of its sampled entries differ from ``last_sample``."""
         now = self.sample()
-        return ((now != last_sample) & ~now.isnan()).sum(1) > SAMPLED // 2
+        return ((now != last_sample) & ~now.isnan()).sum(1)
 
 
 def sampled_indices(sizes: Sequence[int]) -> tuple[list[int], Tensor]:

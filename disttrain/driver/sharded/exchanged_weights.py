@@ -8,41 +8,49 @@ state:
   groups whose leader relays the messages of all. Weights must then be copied in and out of the vector.
 - ``auto`` makes rounds on a ``ShardedPart``, and leaves the gradients of ``OwnShards`` to another strategy, its delegate.
 
+A script's bounds, masks and copies of the weights are kept by the code for whole models, in `../model_state/`.
+
 Shard groups never send each other whole models. So they must start alike, and a script may load no weights in the middle of a
 run. It may load its best weights after the last step, and the shard groups then compare hashes.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
 from disttrain.core.versions import ATTACH_STATE, migration
 from disttrain.driver.model_state.constraints import write_lifetime_steps
+from disttrain.driver.model_state.copies import OptimizerCopies, merge_copies
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
 from disttrain.driver.roll_call import RollCall
 from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.delegated_state import StateWithADelegate
+from disttrain.driver.sharded.model import ShardVector
 from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
 from disttrain.driver.sharded.part import ShardedPart, begin_on_a_part
 from disttrain.driver.sharded.routing import route_for_shards
 from disttrain.driver.sharded.state import DividedState, SavedStates
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
+from disttrain.optim.several import members_of
 from disttrain.strategies.anywhere import runs_anywhere
-from disttrain.strategies.base import Strategy
+from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.restoring import rearrange
-from disttrain.strategies.roles import HasStatesByParameter, counted_steps, send_all_late_gradients
+from disttrain.strategies.roles import HasStatesByParameter, counted_steps, rounds_of, send_all_late_gradients
 from disttrain.worlds.drift import Drift, samples_of
 from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.sharded_world import ShardedWorld
+from disttrain.worlds.world import World
 
 FIRST_WITH_OWN_SHARDS = 8
 """The format of ``attach``'s state from which a process of equal hosts saves the strategy's states of its own shards."""
@@ -67,6 +75,8 @@ class ExchangedWeights(ShardedWeights):
         self._last_roll = 0  # the step of the last roll call
         self._writes = ShardWrites(module, lambda: part.model.shards, self.undo)
         part.model.after_writing = self._writes.after_a_move
+        self._watches_for_writes = False  # only a user's script writes weights, and our own loop never does
+        self._constraints = ShardConstraints(strategy, part.model.trained)
         self._state: StateOfShards | DividedState
         if isinstance(part, OwnShards):
             self._state = StateOfShards(strategy, part)
@@ -83,12 +93,20 @@ class ExchangedWeights(ShardedWeights):
             self.close()  # the script may go on with FSDP's own all-reduce
             raise
 
+    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().follow(optimizer, wrappers)
+        members = [member for each in (optimizer, *wrappers) for member in members_of(each)]
+        self._copies = OptimizerCopies([] if self.strategy.replicated else members, ShardVector(self.model), self.shard_group)
+        if isinstance(self.part, ShardedPart):
+            self.part.moving = self._copies.following
+
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         """Turns on the check that all shard groups start alike, as a user's script may load any weights.
 
         The shard groups also get roll calls, by which one whose loop has ended learns of the others' further exchanges.
         """
         self._must_compare_starts = self.world.size > 1
+        self._watches_for_writes = self.world.size > 1 and self.strategy.lockstep and not self.strategy.replicated
         if self.world.size > 1:
             self._also_exchanges = also_exchanges
             send = partial(send_all_late_gradients, self.strategy)
@@ -172,6 +190,7 @@ class ExchangedWeights(ShardedWeights):
 
     def before_step(self, step: int) -> bool:
         """The default ``before_step`` of a strategy does nothing, so no weights are fetched for it."""
+        self._constraints.before_step()
         self._call_the_roll(step)
         overrides_before_step = type(self.strategy).before_step is not Strategy.before_step
         with self._live_for_a_users_strategy() if overrides_before_step else nullcontext():
@@ -179,8 +198,24 @@ class ExchangedWeights(ShardedWeights):
 
     def after_step(self, step: int, advance: Callable[[], None]) -> None:
         self._writes.after_a_move()  # so that the optimizer's change is not taken for a write by the script
+        self._copies.classify_new_keys()  # now, while a new copy is still near the weights
         with self._live_for_a_users_strategy():
             advance()
+        self._mark_baseline()
+
+    @contextmanager
+    def overwriting(self) -> Iterator[None]:
+        with self.live():
+            yield
+        self._mark_baseline()
+
+    def _mark_baseline(self) -> None:
+        """Notes the present shards as the strategy's own. Any later difference is a write by the script."""
+        if self._watches_for_writes:
+            self._constraints.after_step()
+
+    def renew_copies(self) -> None:
+        self._copies.renew()
 
     def _live_for_a_users_strategy(self) -> AbstractContextManager[None]:
         """Returns the context for the strategy's calls in a step.
@@ -212,14 +247,16 @@ class ExchangedWeights(ShardedWeights):
     def are_the_result(self, has_all_steps: bool) -> bool:
         return self._writes.was_loaded or self.shard_group.any(has_all_steps and bool(self._writes.written))
 
-    def holding(self, parameters: Tensor) -> AbstractContextManager[None]:
+    @contextmanager
+    def holding(self, parameters: Tensor) -> Iterator[None]:
         """Context in which the shards hold ``parameters``, which are laid out as the strategy's vector."""
 
         def show() -> None:
             self.strategy.x.copy_(parameters)
             self._owned_part.write()
 
-        return self._writes.showing(show)
+        with self._writes.showing(show), self._copies.equal_to_the_weights():
+            yield
 
     @torch.no_grad()
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
@@ -234,7 +271,7 @@ class ExchangedWeights(ShardedWeights):
             self._writes.set_aside()
             digest = self._hash_of_the_model()
         catch_up()
-        take(self.strategy.finish)
+        self._take_result(take)
         world = self.world
         reports = world.exchange_metadata({"written": int(written), "hash": digest})
         agree = len({report["hash"] for report in reports}) == 1
@@ -244,6 +281,31 @@ class ExchangedWeights(ShardedWeights):
             refuse_differences(world, "result", result, "Load the same in all workers, or call finish() first")
         elif written and not agree:
             logger.warning(NOT_ALIKE)
+        if self._watches_for_writes:
+            with self.live():
+                self.strategy.restart(self.part.x)  # the strategy exports the result from now on
+            if rounds_of(self.strategy).ends_merged:
+                self.merge_copies(world)
+
+    def _take_result(self, take: Take) -> None:
+        """Finishes the strategy's exchanges, and writes its result into the shards, within the script's bounds and masks."""
+        if self._watches_for_writes:
+            self._constraints.finish_in_shards(take, self._moving)
+        else:
+            take(self.strategy.finish)
+
+    @contextmanager
+    def _moving(self) -> Iterator[None]:
+        """Context in which we write into the shards. An optimizer's copies follow, and it is no write by the script."""
+        self.reshard()
+        with self._copies.following():
+            yield
+        self._writes.after_a_move()
+
+    @torch.no_grad()
+    def merge_copies(self, world: World, average: bool = True) -> None:
+        self.reshard()
+        merge_copies(self.module, self._copies, self.model.frozen, world, buffer_policy(self.strategy) == "average", average)
 
     @torch.no_grad()
     def undo_drift(self) -> None:
@@ -319,3 +381,4 @@ class ExchangedWeights(ShardedWeights):
 
     def restore(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
+        self._mark_baseline()

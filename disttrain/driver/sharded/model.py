@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from disttrain.core.batching import in_batches
 from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError
-from disttrain.core.parameters import check_alike
+from disttrain.core.parameters import check_alike, lay_out
 from disttrain.driver.inner_fsdp2 import fsdp_groups_of
 from disttrain.driver.sharded.autocast import free_autocast_copies
 from disttrain.driver.sharded.division import OwnedSlice
@@ -141,6 +141,20 @@ class ShardedModel:
         for shard, values in zip(shards, copy.split([shard.numel() for shard in shards]), strict=True):
             shard.copy_(values.view(shard.shape))
         self.after_writing()
+
+
+class ShardVector:
+    """Presents this process's shards of a ``model`` as one vector, for the code that serves whole models."""
+
+    def __init__(self, model: ShardedModel) -> None:
+        self._model = model
+        self.parameters = model.trained
+        self.layout = lay_out(list(zip(model.trained, model.shards, strict=True)))
+
+    @property
+    def x(self) -> Tensor:
+        """A new copy of the shards, ``[1, d]``."""
+        return torch.cat([shard.flatten() for shard in self._model.shards])[None]
 
 
 def start_from_one_model(module: nn.Module, shard_group: ShardGroup) -> None:

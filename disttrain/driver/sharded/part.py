@@ -8,7 +8,7 @@ The strategy calls this class as ``world.part``, for whatever concerns the whole
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch import Tensor, nn
@@ -40,6 +40,7 @@ class ShardedPart(ModelPart):
 
     Attributes:
         x: ``[1, d]``, a copy of the parameters that this process owns, as of their last :meth:`read`.
+        moving: returns the context in which :meth:`live` writes the strategy's changes into the shards.
     """
 
     def __init__(self, module: nn.Module, config: StrategyConfig, shard_group: ShardGroup) -> None:
@@ -53,6 +54,7 @@ class ShardedPart(ModelPart):
         self.division = Division(layout, fragments, shard_group.size, alignment)
         self.x = self.model.like.new_zeros(1, self.division.entries_at(shard_group.rank))
         self.layout = self.division.layout_at(shard_group.rank)
+        self.moving: Callable[[], AbstractContextManager[None]] = nullcontext
         self._is_live = False
         self.read()
 
@@ -84,7 +86,8 @@ class ShardedPart(ModelPart):
             version = self.x._version
             yield
             if self.shard_group.any(self.x._version != version):
-                self.write(number)
+                with self.moving():
+                    self.write(number)
 
     def whole(self, layout: Layout) -> Layout:
         """Returns the layout of the whole model. The division has it, so the vector's ``layout`` is not needed."""

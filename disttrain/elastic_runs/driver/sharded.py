@@ -6,27 +6,20 @@ The site makes the same exchanges as a site with a whole model, so both kinds ca
 import hashlib
 import math
 from collections.abc import Callable, Mapping
-from functools import partial
 
 import torch
 from torch import Tensor
 
-from disttrain.core.log import logger
-from disttrain.core.parameters import ParameterSlice
-from disttrain.driver.model_state.constraints import means_of, written_by_anybody
-from disttrain.driver.model_state.copies import averages_of, merge_common
-from disttrain.driver.model_state.weights import ModelWeights, Take
+from disttrain.driver.model_state.weights import Take
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.stepping import SPOILED_WEIGHT
-from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import make_equal
-from disttrain.worlds.world import Lane, World
+from disttrain.worlds.world import World
 
 
 class ElasticSiteWeights(ExchangedWeights):
     """A sharded site whose leader exchanges through a hub. All of its processes must make the same calls."""
 
-    _ends_as_a_script = False
     _is_spoiled = False
 
     def norm(self, gradients: list[Tensor]) -> Tensor:
@@ -42,7 +35,7 @@ class ElasticSiteWeights(ExchangedWeights):
     # --- the end -------------------------------------------------------------------------------------------------------------
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
-        self._ends_as_a_script = True
+        self._watches_for_writes = True
         return False
 
     def undo_drift(self) -> None:
@@ -50,39 +43,18 @@ class ElasticSiteWeights(ExchangedWeights):
 
     @torch.no_grad()
     def merge(self, catch_up: Callable[[], None], take: Take) -> None:
-        """Makes the same final exchanges as a script with a whole model. Only such a script detects clamps and masks."""
-        lane = rounds_of(self.strategy).merge_lane if self._ends_as_a_script else None
-        if lane is None:
-            ModelWeights.merge(self, catch_up, take)  # super() would end as fixed sites do
-        else:
-            self._merge_with_what_scripts_have_written(lane, partial(ModelWeights.merge, self, catch_up, take))
-        if self._ends_as_a_script:
+        """Makes the same final exchanges as a site with a whole model."""
+        with self.keeping_loaded_weights():
+            self._take_result(take)
+        if self._watches_for_writes:
             self.merge_copies(self.world)
 
-    def _merge_with_what_scripts_have_written(self, lane: Lane, merge: Callable[[], None]) -> None:
-        params = self._owned_part.division.layout.params
-        written = written_by_anybody(lane, params, torch.zeros(len(params), dtype=torch.bool, device="cpu"))
-        held = self._joined(written)
-        merge()
-        for param, mean in means_of(written, lane, held, self._joined(written)) if written else ():
-            self.model.overwrite(param.name, mean)
-
-    def _joined(self, params: list[ParameterSlice]) -> Tensor:
-        """Returns the whole parameters of ``params``, concatenated: ``[1, entries]``."""
-        whole = self.model.one_by_one(self.model.trained)
-        return torch.cat([self.model.like, *(whole[param.name].flatten() for param in params)])[None]
-
     def merge_copies(self, world: World, average: bool = True) -> None:
-        """Makes the exchanges that the sites with whole models make. Inside the site, only buffers can differ."""
-        if not world.elastic:
+        """Inside the site, only buffers can differ."""
+        if world.elastic:
+            super().merge_copies(world, average)
+        else:
             make_equal(dict(self.module.named_buffers()), world)
-            return
-        merge_common({}, world, "optimizers' weights", average)
-        frozen = self.model.one_by_one([name for name, p in self.model.frozen.items() if p.is_floating_point()])
-        if differing := make_equal(frozen, world, average, what="frozen parameters"):
-            logger.warning(f"the sites' frozen parameters differ by now, first {differing[0]}: a sharded site keeps its own")
-        if any(each["averages"] for each in world.exchange_metadata({"averages": []})) or averages_of(self.module):
-            logger.warning("this site is sharded, so the sites' averages of the weights are not merged: each keeps its own")
 
     # --- the whole model, as the run knows it --------------------------------------------------------------------------------
 

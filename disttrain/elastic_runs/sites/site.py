@@ -406,8 +406,6 @@ class AttachedSite:
 
     def merge_at_the_end(self, average: nn.Module) -> None:
         """Registers a copy of the model, which the last step merges. Sites are not in the same step at any other time."""
-        if fsdp_modules_of(average):
-            raise UserError("merge_average() needs a whole copy of the model, and this one is sharded: leave it out")
         if any(each is average for each in self._averages):
             return
         if self.should_stop or self._has_left:

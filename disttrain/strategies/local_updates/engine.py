@@ -442,7 +442,7 @@ class LocalUpdates(HasStateLayouts, InRounds):
 
     @property
     def merge_lane(self) -> Lane | None:
-        return self.lane if self.part.has_all_rows else None
+        return self.lane
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -332,8 +332,6 @@ class Run(Session):
         Args:
             average: the copy, such as an exponential moving average of the weights.
         """
-        if self.config.is_sharded:
-            raise UserError("merge_average() needs a whole copy of the model, and training.sharding=fsdp has none: leave it out")
         self.attached.weights.merge_average(average)
 
     @contextmanager

@@ -28,9 +28,10 @@ from disttrain.core.parameters import Layout, check_alike, lay_out
 from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.constraints import write_lifetime_steps
-from disttrain.driver.model_state.weights import ModelWeights
+from disttrain.driver.model_state.weights import ModelWeights, Take
 from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded import building
+from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.counting import count_exchanges
 from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
@@ -86,6 +87,7 @@ class GroupShards(ModelWeights):
         self.layout = strategy.layout
         self._views = [view for _, view in self.layout.named(self.x[0])]
         self._writes = ShardWrites(module, lambda: list(map(shard_of, self._trained)), self.undo)
+        self._constraints = ShardConstraints(strategy, {name: p for name, p in module.named_parameters() if p.requires_grad})
         self._runs_a_script = False
 
     def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
@@ -154,6 +156,7 @@ class GroupShards(ModelWeights):
 
     def before_step(self, step: int) -> bool:
         """In a script's first step, this checks that all groups start from the same weights."""
+        self._constraints.before_step()
         self._writes.before_step(write_lifetime_steps(self.strategy))
         if self._runs_a_script and step == 1 and not self._groups_are_alike():
             raise UserError("the groups have different weights before the first step, and strategy.inner=fsdp sends no whole "
@@ -164,6 +167,23 @@ class GroupShards(ModelWeights):
         self._writes.after_a_move()  # the optimizer's change of the shards is no write by the script
         with self.live():
             advance()
+        if self._runs_a_script:
+            self._constraints.after_step()
+
+    @torch.no_grad()
+    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+        """Ends with the strategy's result, within a script's bounds and masks."""
+        if not self._runs_a_script:
+            super().merge(catch_up, take)
+            return
+        with self.keeping_loaded_weights():
+            self._constraints.finish_in_shards(take, self._moving)
+
+    @contextmanager
+    def _moving(self) -> Iterator[None]:
+        reshard(self.module)
+        yield
+        self._writes.after_a_move()
 
     @contextmanager
     def keeping_loaded_weights(self) -> Iterator[None]:
@@ -179,6 +199,7 @@ class GroupShards(ModelWeights):
 
     def restore(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
+        self._constraints.after_step()
 
     def _groups_are_alike(self) -> bool:
         """Brings ``x`` up to date, and returns whether all groups have the same weights. All workers must call it."""
