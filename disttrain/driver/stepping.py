@@ -386,9 +386,13 @@ class Stepping:
 
     def _clip(self, parameters: list[Tensor], norm: Tensor, overflow: Tensor | float = 0.0) -> float:
         """Clips the gradients, and returns their earlier ``norm``; infinity after an overflow. Reading it waits for a GPU."""
-        if self.clip_norm is not None:
-            nn.utils.clip_grads_with_norm_(parameters, self.clip_norm, norm)
+        if self._bound < math.inf:
+            nn.utils.clip_grads_with_norm_(parameters, self._bound, norm)
         return float(norm + overflow)
+
+    @property
+    def _bound(self) -> float:
+        return min(math.inf if self.clip_norm is None else self.clip_norm, self.route.loops_bound)
 
     def _widen_if_needed(self, step: int) -> None:
         """Lets the strategy take in the parameters that the optimizer has begun to train, such as an unfrozen layer's."""
@@ -478,9 +482,9 @@ class Stepping:
 
     def own_clipping_factor(self) -> Tensor | float:
         """Returns the factor that would have clipped this worker's own gradients. It does not wait for a GPU."""
-        if self.clip_norm is None or self._own_norm is None:
+        if self._bound == math.inf or self._own_norm is None:
             return 1.0
-        return (self.clip_norm / (self._own_norm + CLIPPING_EPSILON)).clamp(max=1.0)
+        return (self._bound / (self._own_norm + CLIPPING_EPSILON)).clamp(max=1.0)
 
     def _close_step(self) -> None:
         """Runs the strategy's ``after_step``. Now and then, it also checks that replicas are still equal."""

@@ -47,7 +47,7 @@ def kept_through_rounds(site, mesh, strategy, clamps, **settings):
         model.layers[4].zero_grad()
         optimizer.step()
         for parameter in optimizer.param_groups[0]["params"] if clamps else ():
-            shard_of(parameter).clamp_(-BOUND, BOUND)[..., :1] *= parameter.ndim == 1
+            shard_of(parameter).mul_(0.99).clamp_(-BOUND, BOUND)[..., :1] *= parameter.ndim == 1
         if exchange.step == 9:
             with exchange.exported():
                 assert all(torch.equal(shard_of(p), shard_of(state["slow"])) for p, state in optimizer.state.items())

@@ -1,5 +1,6 @@
 """The interface of a *route*: the way by which a step's gradients reach the strategy, and their mean comes back."""
 
+import math
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -64,6 +65,11 @@ class GradientRoute:
     def waits_for_the_step(self) -> bool:
         """Whether only the step exchanges, so that the loop sees its own gradients after backward."""
         return False
+
+    @property
+    def loops_bound(self) -> float:
+        """The norm to which the driver must clip the mean, because the route has undone the loop's own clipping."""
+        return math.inf
 
     @property
     def are_means(self) -> bool:

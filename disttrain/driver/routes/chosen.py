@@ -81,6 +81,10 @@ class ChosenRoute(GradientRoute):
         return self._present.waits_for_the_step
 
     @property
+    def loops_bound(self) -> float:
+        return self._present.loops_bound
+
+    @property
     def are_means(self) -> bool:
         return self._present.are_means
 

@@ -1,14 +1,15 @@
 """Refuses a loop that leaves out a step on some workers only, as it may under a delay.
 
 Under the delay, the loop sees its worker's own gradient. If it decides by that whether to call ``optimizer.step()``, the workers
-count different steps, and would wait for each other for ever. So the workers gather one byte for each of the loop's *moves*, such
+count different steps, and would wait for each other for ever. So the workers gather a code for each of the loop's *moves*, such
 as a step, and compare them. A step compares only the moves before it. Those arrive before the previous step's mean, so the
-comparison adds no waiting.
+comparison adds no waiting. A step also tells the bound of the loop's clipping, so that all workers clip its mean alike.
 
 The first steps of a run are not delayed: each waits for its own mean. A worker that has left such a step out may meanwhile wait
 in one of the script's own collectives, and send no further move. So during these steps, those collectives count as moves too.
 """
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -62,6 +63,9 @@ class CommonSteps:
 
     Args:
         is_last_pass: returns false in a pass whose gradients the driver itself accumulates.
+
+    Attributes:
+        bound: the least of the workers' bounds in the last step that was compared, whose mean is the next to be applied.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class CommonSteps:
         self._mode_of_steps = module.training  # a pass in the other mode is an evaluation
         self._unread: deque[InFlight] = deque()
         self._first_gradient: _Gradient | None = None  # of the present step; it shows whether the loop calls zero_grad()
+        self.bound = math.inf
         self._steps = 0
         self._thread = threading.current_thread()
         self._watching = undo.enter_context(ExitStack())
@@ -80,12 +85,12 @@ class CommonSteps:
         self._watch_collectives(True)
         after_each_gradient(parameters, self._after_gradient, undo)
 
-    def before_step(self, steps: int, waits_for_its_mean: bool) -> None:
+    def before_step(self, steps: int, waits_for_its_mean: bool, bound: float) -> None:
         """Raises a UserError if another worker has made other moves. This worker has made ``steps`` before the present one."""
         self._steps = steps
         self._first_gradient = None
         self._mode_of_steps = self._module.training
-        self._send(LoopMove.STEP)
+        self._send(LoopMove.STEP, bound)
         self._compare(leave_unread=0 if waits_for_its_mean else 1)
         self._watch_collectives(waits_for_its_mean)
 
@@ -125,15 +130,17 @@ class CommonSteps:
         if self._first_gradient is None or parameter is self._first_gradient.parameter:
             self._first_gradient = _Gradient(parameter, parameter.grad, shard_of(parameter.grad)._version)
 
-    def _send(self, move: LoopMove) -> None:
-        message = torch.tensor([[move]], dtype=torch.uint8, device="cpu")
+    def _send(self, move: LoopMove, bound: float = math.inf) -> None:
+        message = torch.tensor([[move, bound]], dtype=torch.float32, device="cpu")
         self._unread.append(self._lane.start(self._lane.gather, message))
 
     def _compare(self, leave_unread: int) -> None:
         """Waits for all gathers but the newest ``leave_unread``, and raises a UserError if the workers' moves differ in one."""
         while len(self._unread) > leave_unread:
-            gathered = self._unread.popleft().take()
-            moves = [LoopMove(code) for code in gathered.flatten().tolist()]
+            codes, bounds = self._unread.popleft().take()[0].T.tolist()
+            moves = [LoopMove(int(code)) for code in codes]
+            if moves[0] is LoopMove.STEP:
+                self.bound = min(bounds)
             if len(set(moves)) > 1:
                 one = moves.index(max(moves))
                 other = moves.index(min(moves))
