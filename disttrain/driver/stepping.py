@@ -180,12 +180,12 @@ class Stepping:
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
         self.route.follow(self)
 
-    def _change_optimizer(self, optimizer: Optimizer) -> None:
+    def _change_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
         """Runs in torch's global step pre-hook. Torch then calls the hooks that the new ``optimizer`` gets here."""
         self.restore_memory()
         self._step_hooks.close()
         with users_mistakes():
-            self._hook_into(optimizer, None, ())
+            self._hook_into(optimizer, None, wrappers)
         self.route.follow_a_new_optimizer()
 
     def _hook_into(

@@ -88,6 +88,31 @@ def test_sams_two_steps_are_one(results):
     assert {steps for _, steps in workers} == {10}
 
 
+class Halfway(torch.optim.Optimizer):
+    """A wrapper that goes back half way to its slow weights after each step of the inner optimizer."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.optimizer = adamw(self.param_groups[0]["params"])
+
+    @torch.no_grad()
+    def step(self):
+        slow = {each: self.state[each].setdefault("slow", each.clone()) for each in self.param_groups[0]["params"]}
+        self.optimizer.step()
+        for fast, copy in slow.items():
+            fast.copy_(copy.lerp_(fast, 0.5))
+
+
+def with_a_wrapper(is_new):
+    model, optimizer, exchange = begun("co2", adamw if is_new else Halfway)
+    train(model, Halfway(model.parameters()) if is_new else optimizer, range(10))
+    return flat(exchange.finish())
+
+
+def test_the_copies_in_a_new_optimizers_wrapper_follow_the_rounds(results):
+    assert all_equal(results(with_a_wrapper, True) + results(with_a_wrapper, False))
+
+
 def with_a_companion():
     model = DistributedDataParallel(small_model())
     first, second = (adamw(layer.parameters()) for layer in model.module[::2])

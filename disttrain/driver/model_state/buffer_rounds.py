@@ -63,7 +63,7 @@ class OwnBuffers:
         """Overwrites buffers with an earlier result of :meth:`changed`, except a cache that had grown."""
         for name, rows in self.rows().items():
             if rows is not None and name in changed and changed[name].shape == rows.shape[1:]:
-                _write(rows, changed[name])
+                overwrite(rows, changed[name])
 
     def restore(self, changed: Sequence[str]) -> None:
         """Takes the present values as those of a saved worker, which had ``changed`` some of them since their last merge."""
@@ -187,7 +187,7 @@ def _average(buffers: Sequence[Tensor], world: World) -> None:
         parts = [buffer.to(CPU, dtype).reshape(len(buffer), -1) for buffer in alike]
         means = world.mean(torch.cat(parts, dim=1).view(dtype.to_real())).view(dtype)
         for buffer, mean in zip(alike, means[0].split([part.shape[1] for part in parts]), strict=True):
-            _write(buffer, mean)
+            overwrite(buffer, mean)
 
 
 def _copy_from(source: int, buffers: Sequence[Tensor], world: World) -> None:
@@ -195,9 +195,10 @@ def _copy_from(source: int, buffers: Sequence[Tensor], world: World) -> None:
     own = torch.cat(parts, dim=1)
     received = world.broadcast(own)[0] if source == 0 else world.gather(own)[0, source]
     for buffer, part in zip(buffers, received.split([part.shape[1] for part in parts]), strict=True):
-        _write(buffer, part.clone().view(buffer.dtype))  # a clone is aligned for any dtype
+        overwrite(buffer, part.clone().view(buffer.dtype))  # a clone is aligned for any dtype
 
 
-def _write(rows: Tensor, values: Tensor) -> None:
+def overwrite(rows: Tensor, values: Tensor) -> None:
+    """Gives all ``rows`` of a buffer the same ``values``."""
     with torch.inference_mode(rows.is_inference()):  # an evaluation may have assigned the buffer
         rows.copy_(values.view(rows.shape[1:]))

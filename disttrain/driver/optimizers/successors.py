@@ -34,14 +34,14 @@ class Successors:
     it only by stepping twice in a row.
 
     Args:
-        follow: makes the driver follow an optimizer, from the step that is about to begin; None if it cannot.
+        follow: makes the driver follow an optimizer and its wrappers, from the step that is about to begin; None if it cannot.
         exchanges_in_step: returns whether gradients are still each worker's own when a step begins.
     """
 
     def __init__(
         self,
         module: nn.Module,
-        follow: Callable[[Optimizer], None] | None,
+        follow: Callable[[Optimizer, Sequence[Optimizer]], None] | None,
         exchanges_in_step: Callable[[], bool],
         undo: ExitStack,
     ) -> None:
@@ -50,6 +50,7 @@ class Successors:
         self._exchanges_in_step = exchanges_in_step
         self._members: Sequence[Optimizer] = ()
         self._known = WeakSet[Optimizer]()
+        self._wrappers = WeakSet[Optimizer]()
         self._unseen = Counter[int]()  # the steps since the followed optimizer's last, by the id of one of their parameters
         self._is_in_a_step = False  # the followed optimizer may step others inside its own step
         watch_steps(self._before_step, self._after_step, undo)
@@ -59,7 +60,9 @@ class Successors:
         self._known |= members
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        if optimizer not in self._members and not self._is_in_a_step and inner_optimizer(optimizer) is None:
+        if inner_optimizer(optimizer) is not None:
+            self._wrappers.add(optimizer)
+        elif optimizer not in self._members and not self._is_in_a_step:
             self._consider(optimizer)
         if optimizer in self._members:
             self._is_in_a_step = True
@@ -85,7 +88,7 @@ class Successors:
         elif in_a_row > 1 or (any(overlaps) and optimizer not in self._known):
             if any(overlaps) and not all(overlaps):
                 raise UserError(PART_OF_A_LIST.format(kind=kind))
-            self._follow(optimizer)
+            self._follow(optimizer, [each for each in self._wrappers if inner_optimizer(each) is optimizer])
 
 
 def inner_optimizer(optimizer: object) -> Optimizer | None:

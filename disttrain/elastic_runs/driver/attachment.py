@@ -10,6 +10,7 @@ from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.elastic_runs.driver.balancer import ElasticBalancer
+from disttrain.elastic_runs.driver.buffers import SiteBuffers, merged_buffers
 from disttrain.elastic_runs.driver.lineage import Lineage
 from disttrain.elastic_runs.driver.sharded import ElasticSiteWeights
 from disttrain.elastic_runs.driver.status import PiggybackedStatus
@@ -30,6 +31,7 @@ class ElasticAttachment(Attachment):
     """Decides when ``after_step`` runs. It is set if the strategy trains on while rounds are late."""
     lineage: Lineage | None = None
     """Records which common rounds this worker's state has. Only a worker's leader has it."""
+    site_buffers: SiteBuffers | None = None
     _stalls = 0  # how many of the consecutive non-finite steps had no tick
 
     @cached_property
@@ -41,10 +43,21 @@ class ElasticAttachment(Attachment):
         return PiggybackedStatus(self.strategy, self.balancer, hub_of(self.world))
 
     def _begin_buffer_rounds(self) -> None:
-        """Begins none, because no worker waits for the others."""
+        """Begins the merges of `buffers.py` instead, in which no worker waits for the others."""
+        if not self.world.is_private and merged_buffers(self.module):
+            self.site_buffers = SiteBuffers(self.strategy, self.module)
 
     def _advance_strategy(self) -> None:
-        (self.ticks or self.strategy).after_step()
+        if self.ticks is None:
+            self.make_a_tick()
+        else:
+            self.ticks.after_step()
+
+    def make_a_tick(self) -> None:
+        if self.site_buffers is None:
+            self.strategy.after_step()
+        else:
+            self.site_buffers.make_a_tick(self.balancer.tick, self.strategy.after_step)
 
     # --- gradients through the hub -------------------------------------------------------------------------------------------
 

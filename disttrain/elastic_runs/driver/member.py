@@ -220,6 +220,8 @@ class ElasticMember(Participant):
         attached, balancer = self.attached, self.attached.balancer
         if self._strategy.context.validity.non_finite or self._strategy.context.validity.refusal or self.log.has_strayed:
             timeline.end_with("its gradients or updates were not all sound")
+        if attached.site_buffers is not None and attached.site_buffers.have_changed:
+            timeline.end_with("its model has buffers that training changes, and the sites have merged them")
         entry = Step(
             does="misses" if balancer.has_missed else "skips" if balancer.has_skipped else "trains",
             samples=dict(balancer.last_row.samples),

@@ -27,6 +27,7 @@ import math
 import statistics
 import sys
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -72,6 +73,7 @@ class Ticks:
     A tick may move the parameters, so the caller must be in a context that allows that. The loop's thread calls all methods; the
     rounds run in the background. Every process of a sharded worker makes the ticks. Only its first process, the leader, reads the
     clock and the log: ``_from_leader(f)`` calls ``f`` there, and returns the result in all processes, so all must reach it.
+    ``tick`` calls the strategy's ``after_step``.
 
     Attributes:
         planned_end: the last step, unless the workers agree on an earlier one.
@@ -79,12 +81,15 @@ class Ticks:
         timeline: the file that records the ticks, if there is one.
     """
 
-    def __init__(self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World) -> None:
+    def __init__(
+        self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World, tick: Callable[[], None]
+    ) -> None:
         assert isinstance(strategy, ToleratesLateRounds)
         assert strategy.backlog is not None
         self._strategy = strategy
         self._backlog = strategy.backlog
         self._balancer = balancer
+        self._make_a_tick = tick
         self._status = status
         self._from_leader = world.shard_group.from_leader
         self._is_leader = world.shard_group.is_leader
@@ -151,7 +156,7 @@ class Ticks:
             return False
         self._backlog.late -= 1
         self._stalled_steps = 0
-        self._strategy.after_step()
+        self._make_a_tick()
         self._write_to_timeline(tick)
         self._status.receive_due_rounds()
         self._balancer.prepare()

@@ -68,7 +68,7 @@ class ElasticWorker:
             if self._world.shard_group.is_leader and (note := note_on_private_statistics(attached.module)):
                 logger.warning(note)
         if trains_on(self._strategy):
-            attached.ticks = Ticks(self._strategy, attached.balancer, self.status, self._world)
+            attached.ticks = Ticks(self._strategy, attached.balancer, self.status, self._world, attached.make_a_tick)
         hub = hub_of(self._world)
         self.member = None if hub is None else ElasticMember(attached, hub, self.recovery)
         if hub is None and isinstance(self._world, ShardedWorld):
