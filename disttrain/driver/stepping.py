@@ -86,6 +86,8 @@ class Stepping:
     """
 
     optimizer: Optimizer
+    merges_in_step: int | None = None
+    """The step that ends with the merge, so that a script may save its model right after it, as under DDP."""
 
     def __init__(self, weights: ModelWeights, route: GradientRoute, wrapper: Wrapper | None = None) -> None:
         self.weights = weights
@@ -110,6 +112,7 @@ class Stepping:
         self._lent_rates = ExitStack()  # gives the optimizer its own rates back, after the strategy's part of the step
         self.scaling = LossScaling(self.strategy, self._undo, route.waits_for_the_step)
         self._step_hooks = self._undo.enter_context(ExitStack())
+        self._while_merged = self._undo.enter_context(ExitStack())  # is closed when the workers' models differ again
         self._successors: Successors | None = None
         self._buffers = OwnBuffers(self._wrapper.watch_buffers())
         self._buffer_rounds = self._begin_buffer_rounds()
@@ -498,8 +501,17 @@ class Stepping:
         """Calls the strategy's ``after_step``. An elastic run overrides this, to put that off while a round is late."""
         self.strategy.after_step()
 
+    def merges_after(self, step: int) -> bool:
+        return self.earlier_steps + step == self.merges_in_step
+
+    def _merge_in_the_step(self) -> None:
+        """Is left to the subclass, which knows how a run ends."""
+
     def _end_step(self) -> None:
-        """Prepares the balancer, the route and DDP for the next step."""
+        """Merges the workers' models after the last step. Prepares the balancer, the route and DDP for a further one."""
+        self._while_merged.close()
+        if self.merges_after(self.counts.steps):
+            self._merge_in_the_step()
         self.balancer.prepare()
         if self.is_in_join:  # a worker that has ended answers only DDP's collectives, and would not exchange timings
             self.balancer.measures = False
