@@ -1,6 +1,7 @@
 """Under rounds, all workers get the buffers that training has changed, through every door."""
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.simulation.engine import Engine
+from disttrain.simulation.gradients import WorkerGradients
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies import strategies
 from disttrain.worlds import StackedWorld
@@ -182,3 +184,14 @@ def sharded(first_to_change):
 @pytest.mark.parametrize("first_to_change", slow_after(1, [3, 0]))
 def test_all_processes_of_sharded_workers_get_them(results_of_four, first_to_change):
     assert all_equal([queue_of(first_to_change, 8), *results_of_four(sharded, first_to_change)])
+
+
+@pytest.mark.parametrize("method", ["loop", "vmap"])
+def test_a_simulation_keeps_the_buffers_that_a_model_assigns(method):
+    replicas = Replicas(Queued(assigns=True), 2)
+    gradients = WorkerGradients(replicas, lambda module, x, y: nn.functional.mse_loss(module(x), y), 0, 2, nullcontext)
+    batches = [[torch.stack(parts) for parts in zip(batch(step, 0), batch(step, 1), strict=True)] for step in range(3)]
+    gradients.method = method
+    for inputs, targets in batches:
+        gradients(inputs, targets)
+    assert torch.equal(replicas.buffers["queue"][1].flatten(), queue_of(1, 3)[:48])
