@@ -26,7 +26,7 @@ LEAST_TICKS = 8
 """Shorter rounds merge buffers only once in this many ticks, because each merge takes further rounds of the log."""
 
 
-class _Sent(NamedTuple):
+class _OpenMerge(NamedTuple):
     due_tick: int
     flight: InFlight
 
@@ -55,7 +55,7 @@ class SiteBuffers:
         self._zeros = {name: _as_sent(each.new_zeros(())).expand(each.shape) for name, each in first.items()}
         locations = {name: place for name, place in locations_of_buffers(module).items() if name in first}
         self._watch = BufferWatch(lambda: {name: layer._buffers.get(key) for name, (layer, key) in locations.items()})
-        self._sent: deque[_Sent] = deque()
+        self._sent: deque[_OpenMerge] = deque()
         self.have_changed = False
 
     def _present(self) -> dict[str, Tensor]:
@@ -84,7 +84,7 @@ class SiteBuffers:
         self.have_changed |= bool(changed)
         limits = _limits_of(present)
         flight = self._lane.start(self._lane.once, lambda sites: self._exchange(sites, changed, limits))
-        self._sent.append(_Sent(tick + rounds_of(self._strategy).cadence.in_flight, flight))
+        self._sent.append(_OpenMerge(tick + rounds_of(self._strategy).cadence.in_flight, flight))
 
     def _exchange(self, sites: World, changed: Mapping[str, Tensor], limits: Mapping[str, float]) -> dict[str, Tensor]:
         """Runs on the lane, and returns the values that this site is to take. A late site gets rows that lack its own."""
