@@ -26,16 +26,6 @@ def gathered(tensor: Tensor) -> Tensor:
     return sharded.full_tensor() if is_sharded(tensor) else tensor
 
 
-def overwrite(tensor: Tensor, whole: Tensor) -> None:
-    """Copies ``whole`` into a tensor. A DTensor takes only this process's shard of it, so nothing is sent."""
-    if is_sharded(tensor):
-        from torch.distributed.tensor import distribute_tensor
-
-        sharded: Any = tensor
-        whole = distribute_tensor(whole, sharded.device_mesh, sharded.placements, src_data_rank=None)
-    shard_of(tensor).copy_(shard_of(whole))
-
-
 def as_shard(part: Tensor, like: Tensor) -> Tensor:
     """Makes a DTensor, sharded like ``like``, from this process's shard."""
     sharded: Any = like

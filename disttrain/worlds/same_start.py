@@ -21,12 +21,13 @@ from torch import Tensor, nn
 
 from disttrain.core.batching import in_batches
 from disttrain.core.complex_pairs import as_reals
-from disttrain.core.dtensors import gathered, overwrite
+from disttrain.core.dtensors import gathered
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import checksum, has_inner_tensors, sha256_of
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.worlds.by_value import DTYPES, equal_up_to_rounding, is_frozen, sample_of
+from disttrain.worlds.shards import overwrite
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
 

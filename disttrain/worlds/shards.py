@@ -183,3 +183,13 @@ def holds_everywhere(condition: Tensor, tensors: Iterable[Any]) -> bool:
         for axis in range(mesh.ndim):
             dist.all_reduce(condition, dist.ReduceOp.MIN, group=mesh.get_group(axis))
     return bool(condition)
+
+
+def overwrite(tensor: Tensor, whole: Tensor) -> None:
+    """Copies ``whole`` into a tensor. A DTensor takes only this process's shard of it, so nothing is sent."""
+    if is_sharded(tensor):
+        from torch.distributed.tensor import distribute_tensor
+
+        sharded: Any = tensor
+        whole = distribute_tensor(whole, sharded.device_mesh, sharded.placements, src_data_rank=None)
+    shard_of(tensor).copy_(shard_of(whole))

@@ -22,7 +22,7 @@ from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import wrapped
 
 
-class _Call(NamedTuple):
+class _ClippingCall(NamedTuple):
     bound: float
     norm: Tensor
     versions: dict[int, int]
@@ -34,7 +34,7 @@ class LoopsClipping:
 
     def __init__(self, parameters: Callable[[], Sequence[Tensor]], undo: ExitStack) -> None:
         self._parameters = parameters
-        self._call: _Call | None = None
+        self._call: _ClippingCall | None = None
         if not _watching:
             _wrappers.enter_context(wrapped(clip_grad, "_get_total_norm", _norm))
             _wrappers.enter_context(wrapped(clip_grad, "_clip_grads_with_norm_", _clip))
@@ -46,7 +46,7 @@ class LoopsClipping:
         if not _watching:
             _wrappers.close()
 
-    def note(self, call: _Call) -> None:
+    def note(self, call: _ClippingCall) -> None:
         if call.versions == _versions_of(self._parameters()):  # otherwise it is of another model, or of a part
             self._call = call
 
@@ -82,6 +82,6 @@ def _norm(norm: Callable[..., Tensor], tensors: Any, norm_type: float = 2.0, *ar
 def _clip(clip: Callable[..., None], parameters: Sequence[Tensor], bound: float, norm: Tensor, *args: Any, **kwargs: Any) -> None:
     clip(parameters, bound, norm, *args, **kwargs)
     if _is_euclidean[0] and not torch.compiler.is_compiling():
-        call = _Call(float(bound), norm, _versions_of(parameters))
+        call = _ClippingCall(float(bound), norm, _versions_of(parameters))
         for each in _watching:
             each.note(call)

@@ -7,13 +7,14 @@ import torch
 from torch import Tensor
 
 from disttrain.core.batching import in_batches
-from disttrain.core.dtensors import gathered, overwrite, shard_of
+from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.parameters import ParameterSlice, lay_out
 from disttrain.driver.model_state.constraints import Constraints, means_of
 from disttrain.driver.model_state.weights import Take
 from disttrain.driver.sharded.model import MOVED_ENTRIES
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.shards import overwrite
 
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
