@@ -166,8 +166,9 @@ class SiteState:
         self._refuse_uncarried(moved)
         self._warn_of_caches([*(name for name in changed if name not in moved), *sorted(now.keys() - self._marks.keys())])
         parameters = self._module.named_parameters()
-        unfrozen = [name for name, each in parameters if each.requires_grad and name not in self._trained]
-        self._warn(unfrozen, "the run does not train {names}, because it trains only what was unfrozen when it began")
+        if unfrozen := [name for name, each in parameters if each.requires_grad and name not in self._trained]:
+            raise UserError(f"{listed(unfrozen)} began to require gradients, and a run trains only what did so at its start: "
+                            "unfreeze such parameters before the run, or make one run for each stage")  # fmt: skip
 
     @contextmanager
     def watching_a_pass(self) -> Iterator[None]:

@@ -213,14 +213,15 @@ def test_a_cache_keeps_its_content_and_is_named(size, caplog):
     assert caplog.text.count("a pass has changed cache, which counts as a cache") == 1
 
 
-def test_writes_to_trained_parameters_and_unfrozen_layers_are_named(caplog):
+def test_writes_to_trained_parameters_are_named_and_a_layer_that_is_unfrozen_later_is_refused(caplog):
     module = Taught(waits=9)
     module.register_forward_pre_hook(lambda *_: setattr(module.student.bias, "data", module.student.bias.data / 2))
     model = site_model(module)
-    module.base.bias.requires_grad_(True)
     after_a_round(model)
     assert "a forward pass writes student.bias, and the next step undoes that" in caplog.text
-    assert "the run does not train base.bias" in caplog.text
+    module.base.bias.requires_grad_(True)
+    with pytest.raises(UserError, match=r"base\.bias began to require gradients"):
+        after_a_round(model)
 
 
 @pytest.mark.parametrize(
