@@ -20,6 +20,8 @@ from disttrain.core.errors import UserError
 Stored = dict[str, Any]
 Fresh = Callable[[], Stored] | None
 """Returns what the reader would store now. It gives a migration the fields that an older version lacks, such as a layout."""
+EARLIER_DEFAULTS = "earlier_defaults"
+"""Marks the arrangement of a run that ``attach`` has begun before 0.6.0: see `migrations/earlier_defaults.py`."""
 IS_MIGRATED = "is_migrated"
 """A migration sets this key in the driver's saved state, so that the running strategy's states are converted too."""
 

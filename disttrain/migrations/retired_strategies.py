@@ -14,7 +14,7 @@ from disttrain.strategies.local_updates.engine import LocalUpdates
 Section = dict[str, Any]
 SHARED_DEFAULTS: Section = {"period": 48, "compressor": {"name": "identity"}, "group_size": 1}
 """The defaults of all retired strategies, where their successors have others."""
-KEEPING_PROGRESS: Section = {"name": "co2", "keeps_progress": True, "fits_link": False}
+KEEPING_PROGRESS: Section = {"name": "co2", "keeps_progress": True, "fits_link": False, "long_rounds": "whole"}
 STRONGEST_PULL = 0.99
 OWN_STATES = {"start", "velocity"}
 """Each retired strategy has saved one of these, and none of today's does."""
@@ -26,7 +26,7 @@ def _cocod_sgd(section: Section) -> Section:
     if section.get("outer_momentum") or not is_plain:
         return section | KEEPING_PROGRESS
     plain = {"compressor": {"name": "identity"}, "feedback": {"name": "ef14"}}
-    return section | plain | {"name": "thin_link", "delay": section["period"], "momentum_pull": 0.0}
+    return section | plain | {"name": "thin_link", "fragments": 1, "delay": section["period"], "momentum_pull": 0.0}
 
 
 def _eager_diloco(section: Section) -> Section:

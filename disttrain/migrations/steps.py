@@ -10,6 +10,7 @@ from disttrain.core.versions import (
     ATTACH_STATE,
     CHECKPOINT,
     CONFIG,
+    EARLIER_DEFAULTS,
     FEDERATED_STATE,
     HOOK_STATE,
     IS_MIGRATED,
@@ -152,6 +153,25 @@ def _marked(state: Stored, fresh: Fresh) -> Stored:
     return state | {"driver": state.get("driver", {}) | {IS_MIGRATED: True}} if "strategy" in state else state
 
 
+def _attach_state_of_0_5(state: Stored, fresh: Fresh) -> Stored:
+    """Some strategies with rounds had other defaults: see `earlier_defaults.py`."""
+    driver = state.get("driver", {})
+    arrangement = driver.get("arrangement", {}) | {EARLIER_DEFAULTS: 1}
+    return _marked(state | {"driver": driver | {"arrangement": arrangement}}, fresh) if "strategy" in state else state
+
+
+def _with_whole_rounds(tree: Stored) -> Stored:
+    """co2 exchanged the whole model at once, however long its rounds were."""
+    strategy = tree.get("strategy")
+    if not isinstance(strategy, dict) or strategy.get("name") != "co2":
+        return tree
+    return tree | {"strategy": {"long_rounds": "whole"} | strategy}
+
+
+def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
+    return _with_whole_rounds(tree)
+
+
 def with_only_statistics(tree: Stored, fresh: Fresh = None) -> Stored:
     """``federate`` merged only running statistics. The vectors of such a run have no place for other buffers or frozen weights.
 
@@ -250,7 +270,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 7): (8, _driver_of_0_3),  # the processes of a sharded host convert theirs together, by relayed_states.py
     # Under any strategy, it has a copy of 16-bit weights beside float32 ones. Weights that stay in place do not read that.
     (ATTACH_STATE, 8): (9, _unchanged),
-    (ATTACH_STATE, 9): (10, _marked),
+    (ATTACH_STATE, 9): (10, _attach_state_of_0_5),
     # As in checkpoint 15 and attach state 8, error feedback is not in tiles. compression/moving_states.py moves it there.
     (HOOK_STATE, 1): (2, _unchanged),
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites

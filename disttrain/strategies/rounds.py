@@ -7,12 +7,16 @@ with rounds of its own.
 """
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain.core.parameters import Layout
-from disttrain.strategies.base import Strategy
+from disttrain.core.versions import EARLIER_DEFAULTS, migration
+from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.pending import Pending
 from disttrain.strategies.roles import HasArrangement, Rounds, rounds_of
 from disttrain.worlds.host_world import HostWorld
@@ -34,6 +38,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     groups: HostWorld | None = None
     _has_begun = False
+    _has_earlier_defaults = False
 
     lockstep = True
 
@@ -45,6 +50,23 @@ class InRounds(HasArrangement, Rounds, Strategy):
             self._choose_group_size(world)
         self._has_begun = True
         self._make_groups(world)
+
+    def follow(self, optimizer: Optimizer) -> None:
+        self._followed[optimizer] = None
+
+    @cached_property
+    def _followed(self) -> WeakKeyDictionary[Optimizer, None]:
+        """The optimizers that :meth:`follow` has got, in their order. One that the script has dropped is not kept alive."""
+        return WeakKeyDictionary()
+
+    def begin_anew(self, config: StrategyConfig) -> None:
+        """Begins again at the present parameters, with other settings. The groups and the optimizers stay."""
+        groups = self.group_size, self.averages_gradients
+        type(self).__init__(self, config)
+        self.group_size, self.averages_gradients = groups
+        self.begin(self.x, self.layout, self.world, self.seed)
+        for optimizer in list(self._followed):
+            self.follow(optimizer)
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
@@ -86,9 +108,16 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
         ``by_parts`` marks a state that is divided among a group's workers. The driver converts older states, which lack it.
         """
-        return {"group_size": self.group_size, "by_parts": 1}
+        earlier = {EARLIER_DEFAULTS: 1} if self._has_earlier_defaults else {}
+        return {"group_size": self.group_size, "by_parts": 1} | earlier
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
+        if saved.get(EARLIER_DEFAULTS) and not self._has_earlier_defaults:
+            self._has_earlier_defaults = True
+            migration("earlier_defaults").go_back_to_them(self)
+        self._regroup(saved)
+
+    def _regroup(self, saved: Mapping[str, int]) -> None:
         """Restores the saved groups if the number of workers is the same, and this run is set up to average gradients."""
         size = saved.get("group_size", 1)
         num_workers = self.world.size

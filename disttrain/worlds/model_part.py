@@ -45,6 +45,10 @@ class ModelPart:
         """Returns the parameters of each message: the wanted ``portions``, or all, since a leader joins only whole vectors."""
         return [layout.params] if self.is_joined else portions
 
+    def vector_for(self, fragments: list[Fragment], x: Tensor, layout: Layout) -> tuple[Tensor, Layout]:
+        """Returns the vector and its layout for rounds in these ``fragments``. Under sharding, other fragments need another."""
+        return x, layout
+
     def of(self, fragments: list[Fragment]) -> list[Fragment]:
         """Returns what this process has of the whole model's fragments, at its offsets in the vector."""
         return fragments

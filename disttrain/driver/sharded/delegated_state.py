@@ -7,6 +7,8 @@ Each method here splits the names by that prefix, and lets the matching class ha
 `attachment.py` is the caller. As in `state.py`, states are saved parameter by parameter, except for the small ones.
 """
 
+from collections.abc import Callable
+
 from torch import Tensor
 
 from disttrain.driver.sharded.division import Division
@@ -21,7 +23,7 @@ PREFIX = DelegatesGradients.PREFIX
 class StateWithADelegate(DividedState):
     """Divides the delegate's states by :class:`StateOfShards`, and all others as the base class does."""
 
-    def __init__(self, strategy: Strategy, division: Division, shards: OwnShards) -> None:
+    def __init__(self, strategy: Strategy, division: Callable[[], Division], shards: OwnShards) -> None:
         super().__init__(strategy, division, shards.shard_group)
         self._shards = shards
 

@@ -81,9 +81,9 @@ class ExchangedWeights(ShardedWeights):
         if isinstance(part, OwnShards):
             self._state = StateOfShards(strategy, part)
         elif own_shards is not None:
-            self._state = StateWithADelegate(strategy, part.division, own_shards)
+            self._state = StateWithADelegate(strategy, lambda: part.division, own_shards)
         else:
-            self._state = DividedState(strategy, part.division, self.shard_group)
+            self._state = DividedState(strategy, lambda: part.division, self.shard_group)
 
     def new_route(self) -> GradientRoute:
         """Returns the route of these weights' gradients. All processes must call it, once."""
@@ -359,12 +359,13 @@ class ExchangedWeights(ShardedWeights):
         if not self.strategy.replicated and "sharded" not in state_dict.get("optimizer", {}):
             raise ValueError("the state is of a whole model, and this one is sharded: load only the weights, before attach()")
         # In earlier releases, only the leader has saved all of the state that is equal in all processes.
-        small, driver = self.shard_group.from_leader(
-            lambda: (self._state.small(state_dict["strategy"]), state_dict.get("driver", {}))
-        )
+        driver = self.shard_group.from_leader(lambda: state_dict.get("driver", {}))
+        # The saved rounds may have other fragments, and the vector with them. Only then can small states be told from parts.
+        rearrange(self.strategy, ATTACH_STATE.upgraded(state_dict | {"driver": driver}, "the state")["driver"])
+        small = self.shard_group.from_leader(lambda: self._state.small(state_dict["strategy"]))
         states = state_dict["strategy"]
         if self._is_of_former_shard_owners(state_dict):
-            states = self._moved_to_own_shards(states, driver)
+            states = self._moved_to_own_shards(states)
         return state_dict | {"strategy": states | small, "driver": driver}
 
     def _is_of_former_shard_owners(self, state_dict: dict[str, Any]) -> bool:
@@ -372,9 +373,8 @@ class ExchangedWeights(ShardedWeights):
         is_old = ATTACH_STATE.version_of(state_dict, "the state") < FIRST_WITH_OWN_SHARDS
         return is_old and isinstance(self.part, OwnShards) and state_dict["worker"] == self.worker
 
-    def _moved_to_own_shards(self, states: dict[str, Tensor], driver: dict[str, Any]) -> dict[str, Tensor]:
+    def _moved_to_own_shards(self, states: dict[str, Tensor]) -> dict[str, Tensor]:
         """Scatters the shard owners' saved ``states`` into the strategy of each process, and returns this process's."""
-        rearrange(self.strategy, driver)
         self.strategy.settle()
         migration("relayed_states").take_relayed_states(self.strategy, self.part, states)
         return self.strategy.shared | self.strategy.local

@@ -46,17 +46,27 @@ class ShardedPart(ModelPart):
     def __init__(self, module: nn.Module, config: StrategyConfig, shard_group: ShardGroup) -> None:
         self.shard_group = shard_group
         self.model = ShardedModel(module, shard_group)
-        alignment = alignment_of(self.model.like.dtype)
-        layout = lay_out(list(self.model.trained.items()), alignment)
+        layout = lay_out(list(self.model.trained.items()), alignment_of(self.model.like.dtype))
         strategy = round_engine_of(config.build())  # only to learn its fragments
         # For any other strategy than LocalUpdates, the whole model is one fragment.
         fragments = strategy.divide(layout) if isinstance(strategy, LocalUpdates) else fragments_of(layout, 1, 1)
-        self.division = Division(layout, fragments, shard_group.size, alignment)
-        self.x = self.model.like.new_zeros(1, self.division.entries_at(shard_group.rank))
-        self.layout = self.division.layout_at(shard_group.rank)
         self.moving: Callable[[], AbstractContextManager[None]] = nullcontext
         self._is_live = False
+        self._divide(layout, fragments)
+
+    def _divide(self, layout: Layout, fragments: list[Fragment]) -> None:
+        rank = self.shard_group.rank
+        self._ranges = [fragment.ranges for fragment in fragments]
+        self.division = Division(layout, fragments, self.shard_group.size, alignment_of(self.model.like.dtype))
+        self.x = self.model.like.new_zeros(1, self.division.entries_at(rank))
+        self.layout = self.division.layout_at(rank)
         self.read()
+
+    def vector_for(self, fragments: list[Fragment], x: Tensor, layout: Layout) -> tuple[Tensor, Layout]:
+        if [fragment.ranges for fragment in fragments] != self._ranges:
+            self._divide(self.division.layout, fragments)
+            self.show_to(self._world)
+        return self.x, self.layout
 
     def show_to(self, world: ShardedWorld) -> None:
         """Makes this object ``world.part``.
@@ -64,6 +74,7 @@ class ShardedPart(ModelPart):
         ``world.peers`` is a direct link to the same rank in the other shard groups. Without it, the shard group's first process
         joins all processes' messages into one, for which the world needs the division.
         """
+        self._world = world
         self.is_joined = world.peers is None
         world.divide(self, self.division.whole, self.division.kept)
 
@@ -94,7 +105,7 @@ class ShardedPart(ModelPart):
         return self.division.layout
 
     def of(self, fragments: list[Fragment]) -> list[Fragment]:
-        """Returns this process's part of each of the strategy's ``fragments``, which the constructor has divided already."""
+        """Returns this process's part of each of the strategy's ``fragments``, by which it is divided already."""
         return self.division.kept[self.shard_group.rank]
 
     def norms(self, **vectors: Tensor) -> dict[str, float]:

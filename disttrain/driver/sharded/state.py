@@ -10,7 +10,7 @@ A state's columns are laid out as the strategy's vector, unless the strategy des
 the columns of one fragment after another. If it is packed, it has no padding.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -79,13 +79,18 @@ class DividedState:
     ``division.whole`` lists the model's fragments, and ``division.kept[rank]`` a process's part of each.
     """
 
-    def __init__(self, strategy: Strategy, division: Division, shard_group: ShardGroup) -> None:
+    def __init__(self, strategy: Strategy, division: Callable[[], Division], shard_group: ShardGroup) -> None:
         self._strategy = strategy
-        self._division = division
+        self._present_division = division
         self._shard_group = shard_group
         states = strategy.shared | strategy.local
         # In one process, a small state may be as wide as the vector by chance. So it must be that wide in all processes.
         self._never_divided = {name for name, state in states.items() if shard_group.any(not self._is_like_x(state))}
+
+    @property
+    def _division(self) -> Division:
+        """It changes if the strategy begins anew with other fragments."""
+        return self._present_division()
 
     def _is_like_x(self, state: Tensor) -> bool:
         return state.is_floating_point() and state.shape[1:] == self._strategy.x.shape[1:]

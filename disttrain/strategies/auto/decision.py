@@ -25,9 +25,8 @@ from disttrain.strategies.auto.timeline import Link
 from disttrain.strategies.local_updates.cost_saving import CostSaving
 from disttrain.strategies.local_updates.fragments import equal_fragments
 from disttrain.strategies.thin_link.config import ThinLinkConfig
+from disttrain.strategies.thin_link.defaults import FRAGMENTS as FRAGMENTS
 
-FRAGMENTS = 8
-"""The number of parts of the model, whose exchanges take turns on the link."""
 SHORTEST_ROUND = 8
 """The minimum period, in steps."""
 LEEWAY = 115

@@ -69,7 +69,8 @@ class NoLoCoConfig(GossipConfig):
     runs: ClassVar = NoLoCo
     supports_sharding: ClassVar[bool] = True
     why_not_elastic: ClassVar[str] = ""
-    period: int = Field(50, ge=1)
+    period: int = Field(12, ge=1)
+    """Local steps in a round. The paper's 50 needs a run of many thousand steps."""
     topology: TopologyConfig = RandomMatchingConfig()
     outer_lr: float = Field(0.7, gt=0)
     """The outer learning rate."""

@@ -11,7 +11,8 @@ it is stale. An outer optimizer (`outer_step.py`) then turns it into the outer s
 
 In the paper, workers begin each round without what they have just learned. By default they keep that, and only replace their own
 old delta by the common step. So the mean of their models is never late. The default also fits the period to the link
-(`period_fitting.py`), and sends deltas in two bits. `co2_config.py` has the settings, and the paper's defaults.
+(`period_fitting.py`), and sends deltas in two bits. `co2_config.py` has the settings, and the paper's defaults. Long rounds are
+left to ``thin_link``: see `../co2_rounds.py`.
 
 The base class in `engine.py` counts the steps, calls ``close``, and runs the exchanges in the background.
 
@@ -47,6 +48,10 @@ class CO2(WithFittedPeriod):
     is_separable = True  # it supports sharded workers
     waited_steps = 0
     """The steps at the start in which workers wait for each mean. Parameters move far then, so a stale mean costs most."""
+
+    @property
+    def fits_link(self) -> bool:
+        return bool(self.config.fits_link)
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
@@ -186,8 +191,7 @@ class CO2(WithFittedPeriod):
             config = self.config.as_begun_without_progress()
             if config is not None:
                 self.context.notify("note: strategy.keeps_progress stays false, as in the state; a new run has another default")
-                self.configure(config)
-                self.begin(self.x, self.layout, self.world, self.seed)
+                self.begin_anew(config)
         super().rearrange(saved)
 
     @property

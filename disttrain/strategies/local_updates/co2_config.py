@@ -9,7 +9,7 @@ from pydantic import Field
 from disttrain.compression import Compressor, Identity, RowColumn
 from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.strategies.base import strategies
-from disttrain.strategies.local_updates.co2 import CO2
+from disttrain.strategies.co2_rounds import ShortRounds
 from disttrain.strategies.local_updates.diloco import SlowMoConfig
 from disttrain.strategies.local_updates.engine import Landing
 from disttrain.strategies.local_updates.outer_step import OuterStep
@@ -19,6 +19,7 @@ MOST_WARMUP_ROUNDS = 10
 AS_IN_THE_PAPER: Mapping[str, Any] = {
     "keeps_progress": False,
     "fits_link": False,
+    "long_rounds": "whole",
     "period": 12,
     "compressor": Identity(),
     "outer_lr": 1.0,
@@ -29,6 +30,8 @@ AS_IN_THE_PAPER: Mapping[str, Any] = {
 """The defaults of a config whose workers do not keep their progress."""
 SET_THE_ROUNDS = ("period", "outer_lr", "outer_momentum", "penalty", "clip")
 """The settings with which ``keeps_progress`` is false by default."""
+OF_WHOLE_ROUNDS = ("compressor", "feedback", "warmup_rounds", *SET_THE_ROUNDS[1:])
+"""The settings that rounds in fragments would ignore."""
 
 
 @strategies.register
@@ -36,14 +39,18 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     """Local steps whose exchange runs in the background for a whole round (arXiv 2401.16265)."""
 
     name: Literal["co2"] = "co2"  # type: ignore[assignment]
-    runs: ClassVar = CO2
-    state_depends_on: ClassVar = ("keeps_progress", "fits_link")
+    runs: ClassVar = ShortRounds
+    state_depends_on: ClassVar = ("keeps_progress", "fits_link", "long_rounds")
     keeps_progress: bool = True
     """Whether a worker keeps the progress that it makes during an exchange. false: it begins each round at the common model, as
     in the paper. That is the default if you set period, outer_lr, outer_momentum, penalty or clip. It changes other defaults, to
-    fits_link=false period=12 compressor.name=identity outer_momentum=0.2 penalty=gap group_size=1."""
+    fits_link=false long_rounds=whole period=12 compressor.name=identity outer_momentum=0.2 penalty=gap group_size=1."""
     fits_link: bool = True
     """Lengthen the rounds until they hide the exchange, and shorten them again. The weights then depend on the clock."""
+    long_rounds: Literal["fragments", "whole"] = "fragments"
+    """How rounds of 5 steps or more are exchanged. fragments: the run goes on as thin_link does, with the signs of eight parts of
+    the model in turn. An elastic run with fits_link begins so. whole: as short rounds are, which learns little faster
+    than one worker, or slower. That is the default with inner=fsdp, and if you set the compressor, the feedback, warmup_rounds or the outer step."""
     period: int = Field(1, ge=1)
     """Local steps in a round; with fits_link, the fewest."""
     compressor: Compressor = RowColumn(bits=2)
@@ -66,8 +73,16 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
         if given.get("keeps_progress", not sets_the_rounds) is False:
             return AS_IN_THE_PAPER
         if given.get("reducer") == "all_reduce":  # compressed payloads cannot be summed
-            return {"compressor": Identity()}
+            return {"compressor": Identity(), "long_rounds": "whole"}
+        if given.get("inner") == "fsdp" or not given.keys().isdisjoint(OF_WHOLE_ROUNDS):
+            return {"long_rounds": "whole"}
         return {}
+
+    def check_settings(self) -> None:
+        super().check_settings()
+        if self.long_rounds == "fragments" and (self.inner == "fsdp" or self.reducer == "all_reduce" or not self.keeps_progress):
+            raise ValueError("long_rounds=fragments does not work with keeps_progress=false, inner=fsdp or reducer=all_reduce: "
+                             "set long_rounds=whole")  # fmt: skip
 
     @property
     def consequence(self) -> str:

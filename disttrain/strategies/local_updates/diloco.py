@@ -87,8 +87,8 @@ class DiLoCoConfig(LocalUpdatesConfig):
     runs: ClassVar[type[Any]] = DiLoCo
     outer_lr: float = Field(0.7, gt=0)
     """The outer learning rate."""
-    outer_momentum: float = Field(0.9, ge=0, lt=1)
-    """The outer momentum. 0.9 needs a hundred rounds or more to pay off."""
+    outer_momentum: float = Field(0.5, ge=0, lt=1)
+    """The outer momentum. The paper's 0.9 needs a hundred long rounds or more, and otherwise ends behind one worker."""
 
     @property
     def outer(self) -> OuterStep:
@@ -100,7 +100,6 @@ class StreamingDiLoCoConfig(DiLoCoConfig):
     """DiLoCo for one part of the layers at a time, with exchanges in the background (arXiv 2501.18512)."""
 
     name: Literal["streaming_diloco"] = "streaming_diloco"  # type: ignore[assignment]
-    outer_lr: float = Field(0.4, gt=0)
     fragments: int = Field(3, ge=1)
     """The number of parts into which the layers are divided. Their exchanges take turns."""
     delay: int = Field(1, ge=0)

@@ -100,11 +100,6 @@ class LocalUpdates(HasStateLayouts, InRounds):
 
     def __init__(self, config: LocalUpdatesConfig) -> None:
         super().__init__(config)
-        self.configure(config)
-
-    def configure(self, config: LocalUpdatesConfig) -> None:
-        """Takes over the settings. ``co2`` calls it again if a resumed run needs other defaults."""
-        self.config = config
         self.outer = config.outer
         self.group_size = config.group_size or 1
         self.sharded = config.inner == "fsdp"
@@ -113,10 +108,11 @@ class LocalUpdates(HasStateLayouts, InRounds):
         self.averages_gradients = config.has_ddp
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
-        super().begin(x, layout, world, seed)
         self.part = world.part
         self.whole_layout = self.part.whole(layout)
         self.whole_fragments = self.divide(self.whole_layout)
+        x, layout = self.part.vector_for(self.whole_fragments, x, layout)
+        super().begin(x, layout, world, seed)
         self.fragments = self.part.of(self.whole_fragments)
         self.timetable = Timetable(self.period, self.delay, [fragment.lead for fragment in self.fragments])
         self.lane = world.lane("deltas")

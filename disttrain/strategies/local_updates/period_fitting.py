@@ -101,15 +101,20 @@ class PeriodFitter:
 
 
 class WithFittedPeriod(LocalUpdates):
-    """The base of a method whose exchange has a whole round of time, and whose config has ``fits_link``."""
+    """The base of a method whose exchange has time until the next one starts. A round has one exchange for each fragment."""
+
+    @property
+    def fits_link(self) -> bool:
+        raise NotImplementedError
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._fitter: PeriodFitter | None = None
         self._logged_period = self.period
-        if self.config.fits_link:
+        if self.fits_link:
             cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else CostSaving()
-            self._fitter = PeriodFitter(self.lane, self.context.step_timer, self.config.period, cost_saving)
+            cost_saving = CostSaving(cost_saving.longest_period // len(self.fragments))
+            self._fitter = PeriodFitter(self.lane, self.context.step_timer, self.config.delay, cost_saving)
 
     def after_step(self) -> None:
         if self._fitter is not None:
@@ -127,10 +132,11 @@ class WithFittedPeriod(LocalUpdates):
         """Chooses the period of the next round, at a close. It logs the first change, and then only large ones."""
         if self._fitter is None:
             return
-        period = self._fitter.next_period(self.steps, self.period)
-        if period == self.period:
+        delay = self._fitter.next_period(self.steps, self.delay)
+        if delay == self.delay:
             return
-        self.timetable.change(self.steps, period, delay=period, anew=True)
+        period = delay * len(self.fragments)
+        self.timetable.change(self.steps, period, delay, anew=period == delay)
         is_first_change = self._logged_period == self.config.period
         is_large_change = 2 * period <= self._logged_period or period >= 2 * self._logged_period
         if (is_first_change or is_large_change) and logs_for_host(self.world):

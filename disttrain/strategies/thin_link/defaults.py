@@ -16,6 +16,8 @@ from disttrain.core.parameters import Layout
 from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.optimizer_kind import Steps as Steps
 
+FRAGMENTS = 8
+"""The fragments of a round that has at least as many steps. In shorter rounds, a mean arrives soon enough without them."""
 FEEDBACK = EF14(decay=0.95)
 """The error feedback if the whole model is exchanged at once."""
 FEEDBACK_IN_FRAGMENTS = EF14(decay=0.5)

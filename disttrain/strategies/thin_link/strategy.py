@@ -121,7 +121,8 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     def _agree_on_precision(self, x: Tensor, world: World) -> None:
         """Takes :attr:`in_16_bits` from the run's first worker. With such weights, the default errors do not decay."""
         own = self.context.weights_have_16_bits or x.element_size() == 2
-        self.in_16_bits = world.founders(in_16_bits=own)["in_16_bits"]  # sites may differ, and must end with the same exchanges
+        if not (world.elastic and self._has_begun):  # sites may differ, and must end with the same exchanges
+            self.in_16_bits = world.founders(in_16_bits=own)["in_16_bits"]
         if self.in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})
 
@@ -144,6 +145,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     def follow(self, optimizer: Optimizer) -> None:
         """Sets up the momentum pull, the refining and the outer step for an optimizer, before its first step."""
+        super().follow(optimizer)
         own_kind = self.context.optimizer_kind.find(optimizer)
         run_kind = self.context.validity.optimizer or own_kind
         may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows  # the pull needs whole matrices

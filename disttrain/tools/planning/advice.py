@@ -20,6 +20,7 @@ from disttrain.strategies.local_updates.config import LocalUpdatesConfig
 from disttrain.strategies.local_updates.cost_saving import CostSaving
 from disttrain.strategies.local_updates.period_fitting import LEEWAY
 from disttrain.strategies.thin_link.config import ThinLinkConfig
+from disttrain.strategies.thin_link.defaults import FRAGMENTS
 from disttrain.tools.planning.choice import ForecastInputs, fitted, forecast, rehearsal_of, rounds_that_gain, shortened
 
 REPORT_BYTES = 48
@@ -61,7 +62,8 @@ def daily_use(strategy: StrategyConfig, situation: ForecastInputs) -> DailyUse |
     sites, peers = len(situation.workers), None
     if isinstance(strategy, CO2Config) and strategy.fits_link:
         step = round(situation.compute_seconds * SECOND)
-        least = CostSaving.for_a_bucket(situation.steps).period(step, 1, LEEWAY)
+        fragments = FRAGMENTS if strategy.long_rounds == "fragments" else 1  # an elastic run begins with them
+        least = max(fragments, CostSaving.for_a_bucket(situation.steps).period(step, fragments, LEEWAY))
         strategy = strategy.model_copy(update={"period": max(strategy.period, least)})
     rehearsed, longer = shortened(fitted(strategy, situation))
     if isinstance(strategy, GossipConfig):  # through a store, every site uploads its model once

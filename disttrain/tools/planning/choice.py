@@ -32,6 +32,7 @@ from disttrain.strategies.auto.speedup import NEARLY, Speedup, speedup_of_gradie
 from disttrain.strategies.auto.step_time import StepModel, best_way
 from disttrain.strategies.auto.timeline import BACKWARD_SHARE, Link
 from disttrain.strategies.base import StrategyConfig
+from disttrain.strategies.co2_rounds import LONG_ROUND
 from disttrain.strategies.compressed import CompressedConfig, EControlConfig, EF21Config, QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, DDPConfig, InGroupsConfig
 from disttrain.strategies.local_updates.fragments import equal_fragments
@@ -255,7 +256,7 @@ class Forecast(NamedTuple):
             return settings
         if config.feedback == ThinLinkConfig(fragments=config.fragments).feedback:  # fragments have other defaults
             settings = {key: value for key, value in settings.items() if not key.startswith("feedback")}
-        return settings | {"delay": str(config.delay)}
+        return settings | {"fragments": str(config.fragments), "delay": str(config.delay)}
 
     @property
     def title(self) -> str:
@@ -308,9 +309,16 @@ def fitted(config: StrategyConfig, situation: ForecastInputs) -> StrategyConfig:
     """Returns ``co2`` with the fixed period to which the link would lead it, and any other strategy as it is."""
     if not (isinstance(config, CO2Config) and config.fits_link):
         return config
-    brief = config.model_copy(update={"fits_link": False, "period": 1})
+    whole = _with_fitting_period(config, situation, fragments=1)
+    is_long = whole.period >= LONG_ROUND and config.long_rounds == "fragments"
+    return _with_fitting_period(config, situation, fragments=FRAGMENTS) if is_long else whole
+
+
+def _with_fitting_period(config: CO2Config, situation: ForecastInputs, fragments: int) -> CO2Config:
+    brief = config.model_copy(update={"fits_link": False, "period": fragments})  # it has one exchange in each step
     exchange = round(_rehearsal_in(situation, brief).link_seconds(situation.link) * SECOND)
-    return brief.model_copy(update={"period": max(config.period, period_for(exchange, situation.step_microseconds))})
+    period = fragments * period_for(exchange, situation.step_microseconds)
+    return brief.model_copy(update={"period": max(config.period, period)})
 
 
 def _rounds_of_hosts(situation: ForecastInputs) -> RoundSettings:

@@ -23,6 +23,7 @@ With co2 and gossip at their defaults and their best rates, against the plain op
 
 layers           The quality of two workers.
 layers_of_eight  The same for eight.
+defaults         The quality of every strategy at its defaults, at one rate for all.
 
 Workers are simulated, and times follow from bytes. Every method is tuned on one seed, and measured on three others. methods.py
 has the candidates, and docs/benchmarks.md the results.

@@ -75,3 +75,9 @@ QUANTIZED = {"4 bits": "name=quantized", "2 bits": "name=quantized bits=2"}
 GRADIENTS = {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1", "1 bit": f"{TWO_BITS} compressor.bits=1"}
 LAYERS = {"`co2`": "name=co2", "`gossip`": "name=gossip"}
 """At their defaults, they have no outer step that would help one worker too."""
+NAMES = (
+    "thin_link", "diloco", "noloco", "streaming_diloco", "slowmo", "local_sgd", "overlap_local_sgd", "co2", "gossip", "dpsgd",
+    "choco", "a2cid2", "stochastic_gradient_push", "quasi_global_momentum", "gradient_tracking", "quantized", "ef21", "econtrol",
+    "compressed",
+)  # fmt: skip
+DEFAULTS = {f"`{name}`": f"name={name}" for name in NAMES}

@@ -13,6 +13,7 @@ from simulations.benchmarks.second_machine.methods import GRADIENTS, LAYERS, QUA
 from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
 from simulations.benchmarks.second_machine.tasks import (
     ALL_OF_A_REAL_MODEL,
+    AT_DEFAULTS,
     BATCHES,
     CASES,
     FINE_TUNING_OF_EIGHT,
@@ -32,6 +33,7 @@ MISSING = "not measured"
 class Table(NamedTuple):
     cases: Sequence[Case]
     columns: Mapping[str, Cell]
+    is_transposed: bool = False
 
     def line(self, study: Study, case: Case) -> list[str]:
         return [case.title, *(_if_measured(cell, study, case) for cell in self.columns.values())]
@@ -42,7 +44,7 @@ class Table(NamedTuple):
         if not lines:
             return MISSING
         columns = [each for each in zip(["task", *self.columns], *lines, strict=True) if set(each[1:]) != {MISSING}]
-        heads, *rest = zip(*columns, strict=True)
+        heads, *rest = columns if self.is_transposed else zip(*columns, strict=True)
         return markdown(with_scale(heads), rest)
 
 
@@ -97,6 +99,13 @@ def of_gradients(strategies: Mapping[str, str], workers: int = 2, tunes: bool = 
     }
 
 
+def share_at_defaults(strategy: str, study: Study, case: Case) -> str:
+    """The strategy's rate is not tuned, and those of the baselines are."""
+    alone, ddp = (study.tuned(methods.plain(case, machines)) for machines in (1, 2))
+    compared = alone, ddp, ddp._replace(strategy=strategy, workers=2, lr=AT_DEFAULTS[case])
+    return share_with_range(*([each.loss for each in study.repeated(training)] for training in compared))
+
+
 def steps_to_ddps_loss(strategy: str, study: Study, case: Case) -> str:
     """With large batches, a second worker gains so little that a share of its gain would be noise."""
     ddp = study.tuned(methods.plain(case, machines=2))
@@ -139,7 +148,9 @@ STEPS_TO_DDPS_LOSS: dict[str, Cell] = {
     "loss of DDP": partial(loss, partial(methods.plain, machines=2)),
     **{f"steps to that loss ÷ DDP's, {name}": partial(steps_to_ddps_loss, each) for name, each in QUANTIZED.items()},
 }
+OF_DEFAULTS = {f"quality, {name}": partial(share_at_defaults, each) for name, each in methods.DEFAULTS.items()}
 TABLES = {
+    "defaults": Table(list(AT_DEFAULTS), of_gradients({}) | OF_DEFAULTS, is_transposed=True),
     "shares": Table(CASES, BASELINES | shares("`auto`", methods.auto, THIN, WIDE) | ONCE),
     "speeds": Table(CASES, SPEEDS),
     "rates": Table(CASES, RATES),

@@ -87,6 +87,8 @@ PICTURED = CASES[0]
 GROWING = (CASES[4], Case("scratch128", "adamw", 4e-3), Case("scratch256", "adamw", 4e-3, tuned_on="scratch128"))
 REAL = Case("smollm", "adamw", 8e-4)
 OF_EIGHT = Case("short", "muon", 8e-3)
+AT_DEFAULTS = {Case("short", "adamw", 8e-3): 4e-3, CASES[0]: 7e-5}
+"""The cases of the table of all strategies, and the one learning rate that all of them get."""
 FINE_TUNING_OF_EIGHT = Case("brief", "adamw", 2e-4)
 BATCHES = tuple(Case(f"tokens{each}", name, rate) for name, rate in (("adamw", 8e-3), ("muon", 3.2e-2)) for each in TOKENS)
 ALL_OF_A_REAL_MODEL = Case("smollm_all", "adamw", 2e-5)

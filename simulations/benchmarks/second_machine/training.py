@@ -10,7 +10,6 @@ from torch import Tensor
 from disttrain.config import RunConfig, load_config
 from disttrain.core.modules import training_mode
 from disttrain.core.quantities import PAYLOAD_SHARE
-from disttrain.strategies import CompressedConfig
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
 from simulations.benchmarks.second_machine.tasks import PICTURED, TASKS, Case
@@ -90,8 +89,8 @@ def train(training: Training, compiles: bool = False) -> Outcome:
 
 def _train(training: Training, compiles: bool) -> Outcome:
     start, config = time.process_time(), training.config()
-    is_compressed = isinstance(config.strategy, CompressedConfig)
-    rows = OneExchange(config, training.workers) if is_compressed else SideBySide(config, [config.strategy], training.workers)
+    has_own_reduction = config.strategy.name != "auto" and config.strategy.build().reduces_gradients
+    rows = OneExchange(config, training.workers) if has_own_reduction else SideBySide(config, [config.strategy], training.workers)
     if compiles:
         rows.compile()
     (strategy,) = rows.running
