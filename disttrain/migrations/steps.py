@@ -168,10 +168,6 @@ def _with_whole_rounds(tree: Stored) -> Stored:
     return tree | {"strategy": {"long_rounds": "whole"} | strategy}
 
 
-def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
-    return _with_whole_rounds(tree)
-
-
 def with_only_statistics(tree: Stored, fresh: Fresh = None) -> Stored:
     """``federate`` merged only running statistics. The vectors of such a run have no place for other buffers or frozen weights.
 
@@ -197,7 +193,7 @@ def federated_of_0_5(tree: Stored) -> Stored:
 
 
 def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
-    return _with_its_guesses(federated_of_0_5(tree))
+    return _with_whole_rounds(_with_its_guesses(federated_of_0_5(tree)))
 
 
 def assumed_direction(metric: str) -> str:

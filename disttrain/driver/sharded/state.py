@@ -85,7 +85,9 @@ class DividedState:
         self._shard_group = shard_group
         states = strategy.shared | strategy.local
         # In one process, a small state may be as wide as the vector by chance. So it must be that wide in all processes.
-        self._never_divided = {name for name, state in states.items() if shard_group.any(not self._is_like_x(state))}
+        # An empty one is unused, and may grow if the strategy begins anew.
+        is_small = {name: state.numel() > 0 and not self._is_like_x(state) for name, state in states.items()}
+        self._never_divided = {name for name in states if shard_group.any(is_small[name])}
 
     @property
     def _division(self) -> Division:

@@ -49,8 +49,8 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     """Lengthen the rounds until they hide the exchange, and shorten them again. The weights then depend on the clock."""
     long_rounds: Literal["fragments", "whole"] = "fragments"
     """How rounds of 5 steps or more are exchanged. fragments: the run goes on as thin_link does, with the signs of eight parts of
-    the model in turn. An elastic run with fits_link begins so. whole: as short rounds are, which learns little faster
-    than one worker, or slower. That is the default with inner=fsdp, and if you set the compressor, the feedback, warmup_rounds or the outer step."""
+    the model in turn. An elastic run with fits_link begins so. whole: as short rounds are, which can end behind one
+    worker. That is the default with inner=fsdp, and if you set the compressor, the feedback, warmup_rounds or the outer step."""
     period: int = Field(1, ge=1)
     """Local steps in a round; with fits_link, the fewest."""
     compressor: Compressor = RowColumn(bits=2)
