@@ -8,6 +8,7 @@ DEFAULTS: dict[str, dict[str, Any]] = {
     "co2": {"long_rounds": "whole"},
     "diloco": {"outer_momentum": 0.9},
     "noloco": {"period": 50},
+    "overlap_local_sgd": {"pull": 0.2},
     "streaming_diloco": {"outer_lr": 0.4, "outer_momentum": 0.9},
     "thin_link": {"fragments": 1},
 }
