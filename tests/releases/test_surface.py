@@ -19,6 +19,13 @@ UPGRADE_STEPS = (
     "data[answers].sequence_length has the default null, and had 128",
     'data[answers].label has the default "auto", and had null',
     "data[preferences].sequence_length has the default null, and had 128",
+    "strategy[diloco].outer_momentum has the default 0.5, and had 0.9",
+    "strategy[noloco].period has the default 12, and had 50",
+    "strategy[overlap_local_sgd].pull has the default 0.4, and had 0.2",
+    "strategy[streaming_diloco].outer_lr has the default 0.7, and had 0.4",
+    "strategy[streaming_diloco].outer_momentum has the default 0.5, and had 0.9",
+    "strategy[thin_link].fragments has the default 8, and had 1",
+    "strategy[thin_link].delay has the default 1, and had 2",
 )
 """The faults, as these tests word them, that users gain by. Recording the next release empties it."""
 

@@ -70,7 +70,7 @@ class NoLoCoConfig(GossipConfig):
     supports_sharding: ClassVar[bool] = True
     why_not_elastic: ClassVar[str] = ""
     period: int = Field(12, ge=1)
-    """Local steps in a round. The paper's 50 needs a run of many thousand steps."""
+    """Local steps in a round. The paper has 50, which can end behind one worker in a short run."""
     topology: TopologyConfig = RandomMatchingConfig()
     outer_lr: float = Field(0.7, gt=0)
     """The outer learning rate."""

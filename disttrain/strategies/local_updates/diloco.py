@@ -88,7 +88,7 @@ class DiLoCoConfig(LocalUpdatesConfig):
     outer_lr: float = Field(0.7, gt=0)
     """The outer learning rate."""
     outer_momentum: float = Field(0.5, ge=0, lt=1)
-    """The outer momentum. The paper's 0.9 needs a hundred long rounds or more, and otherwise ends behind one worker."""
+    """The outer momentum. The paper's 0.9 needs a hundred rounds or more, and can otherwise end behind one worker."""
 
     @property
     def outer(self) -> OuterStep:

@@ -54,7 +54,7 @@ ON_PCIE = [(PLAIN_DDP, {}), (TORCH, {}), ("ddp_cast", {}), ("quantized", {}), ("
 """Those of the table for one host without NVLink."""
 OPTIMIZERS = ("adamw", TORCHS_MUON, "muon", "cosmos")
 LINK_OF_ROUNDS = 10
-CO2_AS_FITTED = {"keeps_progress": True, "fits_link": False}
+CO2_AS_FITTED = {"keeps_progress": True, "fits_link": False, "long_rounds": "whole"}
 """The instrument has no clock by which ``co2`` could fit its period."""
 
 

@@ -49,7 +49,7 @@ SLOWMO = Entry("SlowMo", Method("slowmo"), momenta(0.2, 0.4, 0.6, 0.8))
 OVERLAP = Entry("Overlap-Local-SGD", Method("overlap_local_sgd"), ("pull=0.2", "pull=0.4", "pull=0.6", "pull=0.8"))
 OTHERS = (
     Entry("DiLoCo", Method("diloco"), momenta(0.3, 0.5, 0.7, 0.9)),
-    Entry("Streaming DiLoCo", Method("streaming_diloco"), momenta(0.3, 0.5, 0.7, 0.9)),
+    Entry("Streaming DiLoCo", Method("streaming_diloco", ("outer_lr=0.4",)), momenta(0.3, 0.5, 0.7, 0.9)),
 )
 CO2 = tuple(
     Entry(
