@@ -70,7 +70,7 @@ def test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder(study)
 
 def test_a_private_run_of_scripts_gets_a_new_log_on_another_hub(study, monkeypatch):
     monkeypatch.chdir(study.folder / "owner")
-    owner = ended(study.start("owner", "new-run", study.hub.address, "--private")).strip()
+    owner = ended(study.start("owner", "new-run", study.hub.address, "--private")).split()[0]
     line = invite(JoinLine.parse(owner), "north")
     with open_store(JoinLine.parse(owner)) as store, admitting(store):
         open_store(line).close()
