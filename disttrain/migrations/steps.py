@@ -202,12 +202,13 @@ def assumed_direction(metric: str) -> str:
 
 
 def _with_its_guesses(tree: Stored) -> Stored:
-    """The direction of an unknown metric was guessed, and a label that may be a class was taken for one."""
+    """An unknown metric's direction was guessed, a label was taken for a class, and a test split for training data."""
     from disttrain.config.directions import known_direction  # only now, because that package imports torch
 
     data, checkpoint = tree.get("data"), tree.get("checkpoint")
-    if isinstance(data, dict) and data.get("name") == "answers":
-        tree = tree | {"data": {"label": None} | data}
+    if isinstance(data, dict) and data.get("name") in ("text", "answers", "preferences"):
+        label = {"label": None} if data["name"] == "answers" else {}
+        tree = tree | {"data": {"mixes_splits": True} | label | data}
     best = checkpoint.get("best") if isinstance(checkpoint, dict) and checkpoint.get("best_is") is None else None
     if isinstance(best, str) and known_direction(best) is None:
         tree = tree | {"checkpoint": tree["checkpoint"] | {"best_is": assumed_direction(best)}}

@@ -19,6 +19,8 @@ class FilesConfig(TokenDataConfig):
     paths: list[str] = Field(min_length=1)
     """Files, folders, patterns such as data/*.csv, or data sets on Hugging Face: owner/name, owner/name:split or
     owner/name:subset:split. Relative paths start at the working directory."""
+    mixes_splits: bool = False
+    """Whether a folder may hold files that are named like held-out data, such as test.jsonl, beside others. All are then read."""
     tokenizer: str | None = Field(BYTES, min_length=1)
     """"bytes", a tokenizer.json, a folder, or a name on Hugging Face. null: the model's own, or bytes if it has none. With a
     pretrained model, the default is null."""
@@ -40,7 +42,7 @@ class FilesConfig(TokenDataConfig):
         return export_tokenizer(self.tokenizer or BYTES, folder, self.tokenizer_revision)
 
     def documents(self, notes: Notes | None = None) -> list[Document]:
-        return documents_at(self.paths, self.suffixes, ROW_SUFFIXES, notes)
+        return documents_at(self.paths, self.suffixes, ROW_SUFFIXES, notes, self.mixes_splits)
 
 
 class BytesConfig(TokenDataConfig):

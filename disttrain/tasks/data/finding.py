@@ -28,13 +28,17 @@ class Document(NamedTuple):
 
 
 def documents_at(
-    paths: Sequence[str], suffixes: Collection[str], otherwise: Collection[str] = (), notes: Notes | None = None
+    paths: Sequence[str],
+    suffixes: Collection[str],
+    otherwise: Collection[str] = (),
+    notes: Notes | None = None,
+    mixes_splits: bool = True,
 ) -> list[Document]:
     """Finds the documents that ``paths`` name, each once. A data set that ``datasets`` has saved is one document.
 
     A file that is named is taken whatever its suffix. From a folder, files are taken that end in one of ``suffixes`` (lower
     case) or, if there are none, in one of ``otherwise``. They may be compressed. ``notes`` counts the skipped files, except
-    hidden ones.
+    hidden ones. Without ``mixes_splits``, a folder is refused if only some of its files are named like held-out data.
     """
     notes = Notes() if notes is None else notes
     places = {path: _matches(path) for path in paths}
@@ -49,9 +53,12 @@ def documents_at(
         for place in matches:
             taken, others = _documents_in(_only_split(place), suffixes, otherwise, several)
             documents += taken
-            for each in taken:
-                if each.path != place and suffix_of(each.name) in ROW_SUFFIXES and HELD_OUT_NAME.search(each.name):
-                    notes.add("file", "named like held-out data, but read like all others", _printable(str(each.path)))
+            held_out = [_printable(str(each.path)) for each in taken if each.path != place and _is_held_out(each.name)]
+            if 0 < len(held_out) < len(taken) and not mixes_splits:
+                raise ValueError(f"{held_out[0]} is named like held-out data, and would be read with the rest of its folder: "
+                                 "name only the files of one split in data.paths, or set data.mixes_splits=true")  # fmt: skip
+            for name in held_out:
+                notes.add("file", "named like held-out data, but read like all others", name)
             skipped += others
     found: dict[Path, Document] = {}
     for document in documents:
@@ -64,6 +71,10 @@ def documents_at(
     if names:
         notes.add("file", f"skipped in folders, and read only if named: {listed}", count=len(names))
     return [each._replace(source=_printable(each.source)) for each in found.values()]
+
+
+def _is_held_out(name: str) -> bool:
+    return suffix_of(name) in ROW_SUFFIXES and HELD_OUT_NAME.search(name) is not None
 
 
 def _printable(name: str) -> str:

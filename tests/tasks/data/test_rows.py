@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from disttrain.core.versions import CONFIG
 from disttrain.tasks.data import rows
 from disttrain.tasks.data.examples import read_examples
 from disttrain.tasks.data.finding import ROW_SUFFIXES, documents_at
@@ -304,6 +305,16 @@ def test_a_data_sets_folder_gives_its_rows_and_says_that_its_test_split_is_among
     assert paths == ["set/data/test.jsonl", "set/data/train.jsonl"]
     assert "1 file is named like held-out data, but read like all others (set/data/test.jsonl)" in notes
     assert found("set/data/train*") == (["set/data/train.jsonl"], "")
+
+
+def test_a_config_trains_on_a_folders_test_split_only_if_it_says_so():
+    make("set/train.jsonl", "set/test.jsonl", "tests/test_1.jsonl", "tests/test_2.jsonl")
+    with pytest.raises(ValueError, match=r"set/test.jsonl is named like held-out data.*data.mixes_splits=true"):
+        TextConfig(paths=["set"]).documents()
+    for settings in ({"paths": ["set"], "mixes_splits": True}, {"paths": ["set/*.jsonl"]}, {"paths": ["tests"]}):
+        assert len(TextConfig(**settings).documents()) == 2
+    stored = CONFIG.upgraded({"format": 13, "data": {"name": "text", "paths": ["set"]}}, "config")
+    assert len(TextConfig(**stored["data"]).documents()) == 2
 
 
 def test_a_name_on_the_hub_is_loaded_by_datasets(monkeypatch):
