@@ -10,7 +10,6 @@ DEFAULTS: dict[str, dict[str, Any]] = {
     "noloco": {"period": 50},
     "overlap_local_sgd": {"pull": 0.2},
     "streaming_diloco": {"outer_lr": 0.4, "outer_momentum": 0.9},
-    "thin_link": {"fragments": 1},
 }
 
 

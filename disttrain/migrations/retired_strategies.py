@@ -26,7 +26,7 @@ def _cocod_sgd(section: Section) -> Section:
     if section.get("outer_momentum") or not is_plain:
         return section | KEEPING_PROGRESS
     plain = {"compressor": {"name": "identity"}, "feedback": {"name": "ef14"}}
-    return section | plain | {"name": "thin_link", "fragments": 1, "delay": section["period"], "momentum_pull": 0.0}
+    return section | plain | {"name": "thin_link", "delay": section["period"], "momentum_pull": 0.0}
 
 
 def _eager_diloco(section: Section) -> Section:

@@ -79,7 +79,7 @@ class ShortRounds(CO2):
 
 
 class LongRounds(WithFittedPeriod, ThinLink):
-    """``thin_link`` at its defaults, whose period fits the link as that of ``co2`` does. Its ``config`` is ``thin_link``'s."""
+    """``thin_link`` in fragments, whose period fits the link as that of ``co2`` does. Its ``config`` is ``thin_link``'s."""
 
     may_retime = True
 

@@ -1,4 +1,4 @@
-"""How far is thin_link with one fragment behind ddp in loss, and at which share of its bytes?
+"""How far is thin_link behind ddp in loss, and at which share of its bytes?
 
     python -m simulations.benchmarks.thin_link_loss [--seeds 2] [--optimizer muon] [--workers 2]
         [strategy.period=4 training.steps=720 ...]
@@ -26,9 +26,7 @@ def main() -> None:
     common = [*OPTIMIZERS[options.optimizer], *(each for each in options.settings if each not in own)]
     steps = next((each.partition("=")[2] for each in common if each.startswith("training.steps=")), STEPS)
     arguments = "--keep-rate", "--steps", steps, "--seeds", options.seeds, "--workers", options.workers
-    compare(
-        "quickstart.yaml", ROOT / "runs" / "thin_link_loss", [shlex.join(["thin_link", "fragments=1", *own])], *arguments, *common
-    )
+    compare("quickstart.yaml", ROOT / "runs" / "thin_link_loss", [shlex.join(["thin_link", *own])], *arguments, *common)
 
 
 if __name__ == "__main__":

@@ -159,7 +159,7 @@ def loss_row(speeds: Speeds, optimizer: str, seeds: Sequence[int], settings: tup
     alone, ours = losses((max(shares),)), losses(shares, FRAGMENTS, *settings)
     equal = losses(shares_of((1,) * len(speeds)), FRAGMENTS, *settings)
     skipping = losses((max(shares),) * len(speeds), FRAGMENTS, f"training.pace={list(speeds)}", *settings)
-    whole = losses(shares, "strategy.fragments=1", *settings)
+    whole = losses(shares, *settings)
     return [named(speeds), optimizer, gap(ours, equal), *(gap(each, alone) for each in (ours, skipping, whole))]
 
 

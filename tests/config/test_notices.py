@@ -14,8 +14,8 @@ from disttrain.worlds.process.shutdown import StopRequest
 from tests.driver.loops import logged
 
 PAPER = (
-    "strategy.period=8 also sets keeps_progress=false fits_link=false compressor.name=identity outer_momentum=0.2 penalty=gap "
-    "group_size=1. That is the paper's algorithm"
+    "strategy.period=8 also sets keeps_progress=false fits_link=false long_rounds=whole compressor.name=identity "
+    "outer_momentum=0.2 penalty=gap group_size=1. That is the paper's algorithm"
 )
 
 
@@ -32,8 +32,8 @@ def load(tmp_path):
     ("strategy", "said"),
     [
         ("name: co2, period: 8", PAPER),
-        ("name: co2, outer_lr: 1.0", "strategy.outer_lr=1.0 also sets keeps_progress=false fits_link=false period=12"),
-        ("name: co2, reducer: all_reduce", "strategy.reducer=all_reduce also sets compressor.name=identity"),
+        ("name: co2, outer_lr: 1.0", "strategy.outer_lr=1.0 also sets keeps_progress=false fits_link=false long_rounds=whole"),
+        ("name: co2, reducer: all_reduce", "strategy.reducer=all_reduce also sets compressor.name=identity long_rounds=whole"),
         ("name: thin_link, period: 32, fragments: 8", "strategy.fragments=8 also sets delay=4 feedback.decay=0.5"),
         ("name: quantized, bits: 2", "strategy.bits=2 also sets compressor.bits=2 feedback.name=ef14_compact"),
         ("name: compressed, compressor: row_column", "strategy.compressor.name=row_column also sets feedback.decay=0.9"),

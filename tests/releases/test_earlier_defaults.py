@@ -4,13 +4,13 @@ import pytest
 import torch
 
 from disttrain.core.versions import CONFIG
-from disttrain.strategies import ThinLinkConfig
+from disttrain.strategies import DiLoCoConfig
 from tests.integrations.fixed_sites import STEPS, TWO_BY_TWO, Loop
 
 LONG_CO2 = {"strategy": "co2", "keeps_progress": True, "fits_link": False, "period": 8}
 RUNS = [
-    ({"strategy": "thin_link"}, {"fragments": 1}),
-    ({"strategy": ThinLinkConfig()}, {"fragments": 1, "delay": 2, "feedback": {"name": "ef14", "decay": 0.95}}),
+    ({"strategy": DiLoCoConfig(period=2)}, {"outer_momentum": 0.9}),
+    ({"strategy": "overlap_local_sgd", "period": 3}, {"pull": 0.2}),
     ({"strategy": "diloco", "period": 3}, {"outer_momentum": 0.9}),
     ({"strategy": "streaming_diloco", "period": 3}, {"outer_momentum": 0.9, "outer_lr": 0.4}),
     (LONG_CO2, {"long_rounds": "whole"}),

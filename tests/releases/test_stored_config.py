@@ -146,12 +146,14 @@ def test_an_alias_is_the_component_that_it_stands_for(resumed):
 
 
 def test_the_command_that_began_a_run_takes_nothing(monkeypatch):
-    """So a host that has no checkpoint gets the same config as the others."""
+    """So a host that has no checkpoint gets the same config as the others, except where a default has changed."""
     monkeypatch.chdir(folder_of(newest()))
     for name in STORED[newest()]["runs"]:
         loaded = load_config(f"configs/{name}.yaml", [f"run.directory=stopped/{name}", "training.resume=auto"])
         of_one_host = ("federated.min_sites", "federated.buffers")  # only a simulation with a server takes these
-        assert not [notice for notice in loaded.notices if "stays" in notice and not notice.startswith(of_one_host)], name
+        changed = ("strategy.outer_", "strategy.long_rounds", "data.mixes_splits", "data.label", "data.sequence_length")
+        taken = [notice for notice in loaded.notices if "stays" in notice]
+        assert not [notice for notice in taken if not notice.startswith(of_one_host + changed)], name
 
 
 # --- retired settings ----------------------------------------------------------------------------------------------------------

@@ -24,8 +24,6 @@ UPGRADE_STEPS = (
     "strategy[overlap_local_sgd].pull has the default 0.4, and had 0.2",
     "strategy[streaming_diloco].outer_lr has the default 0.7, and had 0.4",
     "strategy[streaming_diloco].outer_momentum has the default 0.5, and had 0.9",
-    "strategy[thin_link].fragments has the default 8, and had 1",
-    "strategy[thin_link].delay has the default 1, and had 2",
 )
 """The faults, as these tests word them, that users gain by. Recording the next release empties it."""
 

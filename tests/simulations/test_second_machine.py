@@ -93,8 +93,9 @@ def test_the_page_has_the_tables_of_the_stored_outcomes(name):
         table = table._replace(cases=[case for case in table.cases if case.task == "scratch"])
     lines = table.text(Study(trainer=None)).splitlines()
     page = "".join((tasks.ROOT / each).read_text() for each in ("docs/benchmarks.md", "simulations/benchmarks/README.md"))
-    assert len(lines) == 2 + len(table.cases)
-    assert lines[0].count("|") == 2 + len(table.columns)
+    rows, columns = (table.columns, table.cases) if table.is_transposed else (table.cases, table.columns)
+    assert len(lines) == 2 + len(rows)
+    assert lines[0].count("|") == 2 + len(columns)
     assert [line for line in lines if line not in page or tables.MISSING in line] == []
 
 

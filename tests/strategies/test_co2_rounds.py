@@ -39,7 +39,7 @@ def trained(config, steps, **options):
 )
 def test_long_rounds_are_those_of_thin_link(settings, rounds):
     ours = trained(CO2Config(keeps_progress=True, **settings), 40, build=adamw)
-    theirs = trained(ThinLinkConfig(**rounds), 40, build=adamw)
+    theirs = trained(ThinLinkConfig(**{"fragments": 8} | rounds), 40, build=adamw)
     assert torch.equal(ours.replicas.x, theirs.replicas.x)
     assert torch.equal(ours.strategy.finish(), theirs.strategy.finish())
 

@@ -8,7 +8,7 @@ import pytest
 import disttrain.strategies
 
 FOLDER = Path(disttrain.strategies.__file__).parent
-OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py")
+OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py", "co2_rounds.py")
 SHARDING = {"sharded", "is_sharded", "is_joined", "is_leader", "ShardedWorld", "ShardedPart", "ShardGroup"}
 
 
@@ -27,7 +27,7 @@ def test_no_strategy_asks_whether_it_is_sharded_or_private(names):
     assert not files_that_read(names)
 
 
-def test_only_auto_and_late_rounds_ask_whether_the_run_is_elastic():
+def test_only_auto_co2_and_late_rounds_ask_whether_the_run_is_elastic():
     asking = files_that_read({"elastic", "is_elastic", "ElasticWorld", "hub_of"})
     assert "thin_link/late_rounds.py" in asking
     assert all(each.startswith(OF_LATE_ROUNDS) for each in asking), asking

@@ -93,7 +93,7 @@ class SiteBuffers:
         if not names:
             return {}
         # The second gather may have other contributors, so each row says again what it has.
-        own = [changed.get(name, self._zeros[name]).contiguous().flatten().view(torch.uint8) for name in names]
+        own = [_bytes_of(changed.get(name, self._zeros[name])) for name in names]
         has = torch.tensor([name in changed for name in names], dtype=torch.uint8, device=CPU)
         have, *parts = sites.gather(torch.cat([has, *own])[None])[0].split([len(names), *map(len, own)], dim=1)
 
@@ -124,6 +124,10 @@ class SiteBuffers:
 def _as_sent(buffer: Tensor) -> Tensor:
     """Returns a copy in the host's memory. Floats are float32, because the sites may have different precisions."""
     return buffer.to(CPU, torch.float32 if buffer.is_floating_point() else buffer.dtype, copy=True)
+
+
+def _bytes_of(buffer: Tensor) -> Tensor:
+    return torch.empty(buffer.numel(), dtype=buffer.dtype, device=CPU).copy_(buffer.flatten()).view(torch.uint8)  # of any strides
 
 
 def _limits_of(buffers: Mapping[str, Tensor]) -> dict[str, float]:

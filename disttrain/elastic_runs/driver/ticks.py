@@ -39,7 +39,6 @@ from disttrain.elastic_runs.driver.status import PiggybackedStatus
 from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.elastic_runs.worlds.round_lane import RoundJob
 from disttrain.recording.timeline import TimelineFile
-from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import ToleratesLateRounds, rounds_of
 from disttrain.worlds.waits import Cause
@@ -86,7 +85,9 @@ class Ticks:
         self, strategy: Strategy, balancer: Balancer, status: PiggybackedStatus, world: World, tick: Callable[[], None]
     ) -> None:
         assert isinstance(strategy, ToleratesLateRounds)
+        assert strategy.backlog is not None
         self._strategy = strategy
+        self._backlog = strategy.backlog
         self._balancer = balancer
         self._make_a_tick = tick
         self._status = status
@@ -109,12 +110,6 @@ class Ticks:
         self._busy_microseconds: int | None = None  # the step timer's reading after the last step
         self._step_microseconds: deque[int] = deque(maxlen=TIMED_STEPS)
         self._fastest_ends_at = 0.0  # when the fastest worker is expected to end the present step
-
-    @property
-    def _backlog(self) -> Backlog:
-        """The strategy makes another if a loaded state has other fragments."""
-        assert self._strategy.backlog is not None
-        return self._strategy.backlog
 
     def _now(self) -> float:
         return self._log.connection.clock.monotonic()

@@ -48,7 +48,7 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     fits_link: bool = True
     """Lengthen the rounds until they hide the exchange, and shorten them again. The weights then depend on the clock."""
     long_rounds: Literal["fragments", "whole"] = "fragments"
-    """How rounds of 5 steps or more are exchanged. fragments: the run goes on as thin_link does, with the signs of eight parts of
+    """How rounds of 5 steps or more are exchanged. fragments: the run goes on as thin_link can, with the signs of eight parts of
     the model in turn. An elastic run with fits_link begins so. whole: as short rounds are, which can end behind one
     worker. That is the default with inner=fsdp, and if you set the compressor, the feedback, warmup_rounds or the outer step."""
     period: int = Field(1, ge=1)

@@ -14,9 +14,6 @@ from disttrain.strategies.optimizer_kind import KindName
 from disttrain.strategies.thin_link import defaults
 from disttrain.strategies.thin_link.strategy import ThinLink
 
-OF_A_WHOLE_MODEL = ("delay", "outer_lr", "outer_momentum", "isotropic")
-"""The settings with which there is one fragment by default. Their published values are for exchanges of the whole model."""
-
 
 @strategies.register
 class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
@@ -28,18 +25,17 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
     state_depends_on: ClassVar = ("waits", "refines_steps", "optimizer_kind")
     period: int = Field(8, ge=1)
     """Local steps in a round. More of them send fewer bytes, and cost more in loss."""
-    fragments: int = Field(defaults.FRAGMENTS, ge=1)
+    fragments: int = Field(1, ge=1)
     """The number of parts of the model, of about equal size, that are exchanged in turn. Several parts keep the link busy all the
-    time, and each arrives soon. The default is 1 if period is below 8, with inner=fsdp, and if you set the delay or a part of the
-    outer step, as the published methods do."""
+    time, and each arrives soon. Use 8 if an exchange needs more than a few steps."""
     compressor: Compressor = ScaledSign()
-    feedback: Feedback = defaults.FEEDBACK_IN_FRAGMENTS
+    feedback: Feedback = defaults.FEEDBACK
     """The error feedback, which sends later what compression leaves out of a delta. By default, that error decays by a factor of
     0.95 in each round, or 0.5 with fragments and the default compressor. With weights in 16 bits, it does not decay."""
-    delay: int = Field(1, ge=0)
+    delay: int = Field(2, ge=0)
     """The local steps between sending a delta and applying the mean, at most period. Workers wait if the exchange takes longer. A
-    shorter delay gives a slightly better loss, and momentum_pull gains nothing if the delay equals the period. The default is
-    period ÷ fragments, rounded up, or 2 with one fragment."""
+    shorter delay gives a slightly better loss, and momentum_pull gains nothing if the delay equals the period. With fragments,
+    the default is period ÷ fragments, rounded up."""
     waits: bool = True
     """Whether workers wait for an exchange that takes longer than the delay. false is for elastic runs: workers train on, and
     apply the mean when it arrives. The weights then depend on the clock."""
@@ -70,16 +66,15 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
 
     @classmethod
     def defaults_for(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Returns the fragments, and the defaults that follow from them. The ``given`` settings are not validated yet."""
+        """Returns the defaults that differ with several fragments. The ``given`` settings are not validated yet."""
         period = given.get("period", cls.model_fields["period"].default)
-        if not isinstance(period, int) or period < 1:
+        fragments = given.get("fragments")
+        if not isinstance(period, int) or not isinstance(fragments, int) or period < 1 or fragments < 2:
             return {}
-        is_whole = period < defaults.FRAGMENTS or given.get("inner") == "fsdp" or not given.keys().isdisjoint(OF_A_WHOLE_MODEL)
-        fragments = given.get("fragments", 1 if is_whole else defaults.FRAGMENTS)
-        if not isinstance(fragments, int) or fragments < 2:
-            return {"fragments": 1, "delay": 2, "feedback": defaults.FEEDBACK}
-        feedback = defaults.FEEDBACK if "compressor" in given else defaults.FEEDBACK_IN_FRAGMENTS
-        return {"fragments": defaults.FRAGMENTS, "delay": -(-period // fragments), "feedback": feedback}  # rounded up
+        settings: dict[str, Any] = {"delay": -(-period // fragments)}  # rounded up
+        if "compressor" not in given:
+            settings["feedback"] = defaults.FEEDBACK_IN_FRAGMENTS
+        return settings
 
     @property
     def sets_outer_step(self) -> bool:

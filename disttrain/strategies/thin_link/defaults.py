@@ -17,7 +17,7 @@ from disttrain.strategies.local_updates.outer_step import OuterStep
 from disttrain.strategies.optimizer_kind import Steps as Steps
 
 FRAGMENTS = 8
-"""The fragments of a round that has at least as many steps. In shorter rounds, a mean arrives soon enough without them."""
+"""The number of parts of the model whose exchanges take turns on the link, under ``auto`` and in long rounds of ``co2``."""
 FEEDBACK = EF14(decay=0.95)
 """The error feedback if the whole model is exchanged at once."""
 FEEDBACK_IN_FRAGMENTS = EF14(decay=0.5)

@@ -87,6 +87,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     """Whether :meth:`retime` may be called; set it before :meth:`begin`."""
     in_16_bits = False
     """Whether the worker that has begun the run has weights in 16 bits."""
+    _has_agreed = False
 
     def __init__(self, config: Any) -> None:
         super().__init__(config)
@@ -121,7 +122,8 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     def _agree_on_precision(self, x: Tensor, world: World) -> None:
         """Takes :attr:`in_16_bits` from the run's first worker. With such weights, the default errors do not decay."""
         own = self.context.weights_have_16_bits or x.element_size() == 2
-        if not (world.elastic and self._has_begun):  # sites may differ, and must end with the same exchanges
+        if not self._has_agreed:  # sites may differ, and must end with the same exchanges
+            self._has_agreed = True
             self.in_16_bits = world.founders(in_16_bits=own)["in_16_bits"]
         if self.in_16_bits and self.config.has_usual_feedback:
             self.config = self.config.model_copy(update={"feedback": EF14()})

@@ -256,7 +256,7 @@ class Forecast(NamedTuple):
             return settings
         if config.feedback == ThinLinkConfig(fragments=config.fragments).feedback:  # fragments have other defaults
             settings = {key: value for key, value in settings.items() if not key.startswith("feedback")}
-        return settings | {"fragments": str(config.fragments), "delay": str(config.delay)}
+        return settings | {"delay": str(config.delay)}
 
     @property
     def title(self) -> str:

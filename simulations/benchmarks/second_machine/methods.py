@@ -77,7 +77,7 @@ LAYERS = {"`co2`": "name=co2", "`gossip`": "name=gossip"}
 """At their defaults, they have no outer step that would help one worker too."""
 NAMES = (
     "thin_link", "diloco", "noloco", "streaming_diloco", "slowmo", "local_sgd", "overlap_local_sgd", "co2", "gossip", "dpsgd",
-    "choco", "a2cid2", "stochastic_gradient_push", "quasi_global_momentum", "gradient_tracking", "quantized", "ef21", "econtrol",
-    "compressed",
+    "choco", "a2cid2", "stochastic_gradient_push", "quasi_global_momentum", "gradient_tracking",
 )  # fmt: skip
-DEFAULTS = {f"`{name}`": f"name={name}" for name in NAMES}
+DEFAULTS = {f"`{name}`": f"name={name}" for name in NAMES} | {"`co2` in rounds of 8 steps": "name=thin_link fragments=8"}
+"""Long rounds of ``co2`` make the steps of ``thin_link`` in fragments, bit for bit."""

@@ -15,7 +15,7 @@ def co2(beta, **settings):
     return CO2Config(period=2, outer_momentum=beta, **{"penalty": "none"} | settings)
 
 
-DILOCO = DiLoCoConfig(period=2)
+DILOCO = DiLoCoConfig(period=2, outer_momentum=0.9)
 COLUMNS = {  # a config, of which order its recurrence is, and spectral radii at κ = 0.1, 0.3, 0.6, 0.95
     "SlowMo β=.5": (SlowMoConfig(period=2, outer_momentum=0.5), 2, [0.707, 0.707, 0.707, 0.707]),
     "stale β=0": (co2(0.0), 2, [0.887, 0.548, 0.775, 0.975]),
