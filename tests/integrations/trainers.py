@@ -3,8 +3,8 @@
 import disttrain
 from tests.integrations.hosts import STRATEGIES, TEXT, counted_collectives, digest, llama, quiet, tokenizer, tokens
 
-CO2_ALONE = {"all_reduce": 6}
-"""What CO2 calls in 8 steps with period 3, besides swapping hashes and facts: three lanes begin, and three rounds."""
+CO2_ALONE = {"all_reduce": 7}
+"""What CO2 calls in 8 steps with period 3, besides swapping hashes and facts: four lanes begin, and three rounds."""
 COMMON = {"use_cpu": True, "bf16": False, "report_to": [], "disable_tqdm": True, "learning_rate": 1e-3}
 
 
