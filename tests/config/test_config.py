@@ -5,6 +5,7 @@ import pickle
 import sys
 
 import pytest
+import torch._dynamo  # noqa: F401  # optimizers import it late, and it does not survive a test that forgets its imports
 from hypothesis import given, settings, strategies as st
 
 import disttrain
