@@ -59,9 +59,9 @@ class FederatedConfig(RoundsConfig):
     algorithms count clients alike. auto: rows under `disttrain.federate`, and otherwise paper."""
     personal: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """Parameters and buffers that each site trains and keeps for itself: names, or patterns such as "head.*"."""
-    buffers: Literal["statistics", "average", "local"] = "statistics"
-    """Which of the buffers that training changes are merged. Each site keeps its own of the others. statistics: running
-    statistics, such as BatchNorm's, and those that `moving` names. average: also all others that `disttrain.federate` finds,
+    buffers: Literal["average", "all", "local"] = "average"
+    """Which of the buffers that training changes are merged. Each site keeps its own of the others. average: running
+    statistics, such as BatchNorm's, and those that `moving` names. all: also all others that `disttrain.federate` finds,
     even if they hold a site's rows. local: none."""
     moving: tuple[Annotated[str, Field(min_length=1)], ...] | None = ()
     """Further buffers and frozen weights that training changes, and that are merged: names, or patterns such as "teacher.*".

@@ -133,7 +133,7 @@ def take_unset(settings: Settings, config: RunConfig, stored: Settings) -> bool:
 def _reading_of_rows(settings: Settings, config: RunConfig, stored: Settings) -> dict[KeyPath, Any]:
     """Returns the unset settings of ``data`` that hosts with their own data take too, because they name no file or column."""
     was = stored.get(("data",)) or {}
-    kept = [key for key in was if key == "sequence_length" or (key == "label" and was[key] is None)]
+    kept = [key for key in was if key in ("sequence_length", "mixes_splits") or (key, was[key]) == ("label", "as_kto")]
     is_alike = was.get("name") == config.data.name
     return {("data", key): was[key] for key in kept if is_alike and not _is_set(settings, ("data", key))}
 

@@ -189,7 +189,8 @@ def federated_of_0_5(tree: Stored) -> Stored:
         return tree
     if section.get("decentralized") is not None:  # it uses neither setting, and its hosts compare them
         return tree | {"federated": {key: value for key, value in section.items() if key != "buffers"}}
-    return tree | {"federated": {"min_sites": 1, "buffers": "average"} | section}
+    buffers = "local" if section.get("buffers") == "local" else "all"
+    return tree | {"federated": {"min_sites": 1} | section | {"buffers": buffers}}
 
 
 def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
@@ -207,8 +208,8 @@ def _with_its_guesses(tree: Stored) -> Stored:
 
     data, checkpoint = tree.get("data"), tree.get("checkpoint")
     if isinstance(data, dict) and data.get("name") in ("text", "answers", "preferences"):
-        label = {"label": None} if data["name"] == "answers" else {}
-        tree = tree | {"data": {"mixes_splits": True} | label | data}
+        label = {"label": "as_kto"} if data["name"] == "answers" and data.get("label") is None else {}
+        tree = tree | {"data": {"mixes_splits": True} | data | label}
     best = checkpoint.get("best") if isinstance(checkpoint, dict) and checkpoint.get("best_is") is None else None
     if isinstance(best, str) and known_direction(best) is None:
         tree = tree | {"checkpoint": tree["checkpoint"] | {"best_is": assumed_direction(best)}}

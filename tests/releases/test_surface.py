@@ -15,9 +15,7 @@ from tests.releases import surface
 from tests.releases.archives import folder_of, newest
 
 UPGRADE_STEPS = (
-    'federated.buffers has the default "statistics", and had "average"',
     "data[answers].sequence_length has the default null, and had 128",
-    'data[answers].label has the default "auto", and had null',
     "data[preferences].sequence_length has the default null, and had 128",
     "strategy[diloco].outer_momentum has the default 0.5, and had 0.9",
     "strategy[noloco].period has the default 12, and had 50",

@@ -40,9 +40,9 @@ def _layout_for(module: nn.Module, section: FederatedConfig, found: FirstPass, c
     counters = norm_counters(module)
     kept = [name for name in found.buffers if name not in counters]
     if carries_all:
-        merged = [*found.frozen, *counters, *(kept if section.buffers == "average" else ())]
+        merged = [*found.frozen, *counters, *(kept if section.buffers == "all" else ())]
         return layout_of(module, section, merged, [*kept, *found.unsaved])
-    if section.buffers != "statistics":  # the vectors of stored runs have no place for integers
+    if section.buffers != "average":  # the vectors of stored runs have no place for integers
         kept = [name for name in kept if module.get_buffer(name).is_floating_point()]
     return layout_of(module, section, kept=kept)
 

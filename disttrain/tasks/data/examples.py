@@ -18,7 +18,7 @@ from disttrain.tasks.data.rows import FileRow, read_rows
 from disttrain.tasks.data.tool_calls import fit_arguments, tools_in
 from disttrain.tasks.data.trees import Trees, holds_messages
 from disttrain.tasks.data.turns import Turns, is_learned, is_turn, text_of_parts, turn_of, turns_in
-from disttrain.tasks.data.verdicts import AUTO, is_marked_as_bad, preference_of
+from disttrain.tasks.data.verdicts import AS_KTO, is_marked_as_bad, preference_of
 
 Part: TypeAlias = str | Turns
 Parts: TypeAlias = tuple[Part, ...]
@@ -119,7 +119,7 @@ def _names_its_answer(cells: Cells) -> bool:
 def _is_to_be_learned(cells: Cells, parts: Parts, label: str | None) -> bool:
     """Whether labels and weights leave something of each answer. Notes what they exclude."""
     noun = "text" if parts[0] == "" else "answer"
-    is_class = noun == "text" and label in (AUTO, None)  # as the label of a whole text is
+    is_class = noun == "text" and label in (AS_KTO, None)  # as the label of a whole text is
     if not is_class and is_marked_as_bad(cells, label, noun):
         return False
     answers = [answer for answer in parts[1:] if isinstance(answer, list)]

@@ -34,7 +34,6 @@ from disttrain.tasks.data.notes import Notes, RowNotes
 from disttrain.tasks.data.rows import files_of, size_of
 from disttrain.tasks.data.text import PythonSourceConfig
 from disttrain.tasks.data.tokenizer_files import BYTES, TEMPLATE_FILE
-from disttrain.tasks.data.verdicts import AUTO
 
 SLOW_BYTES = 2**21
 """From this size of the files on, the run logs that it is encoding them."""
@@ -204,10 +203,10 @@ class AnswersConfig(AnswersFileConfig):
     loss_on: Literal["answers", "all"] = "answers"
     """The tokens that are scored. answers: the completion, or the assistant's turns of messages (TRL's assistant_only_loss).
     all: prompts too, as TRL does by default with messages."""
-    label: str | None = AUTO
+    label: str | None = None
     """The column that says whether an answer is good. Rows in which it is false, 0, -1 or no are dropped, as are those with a
-    preference below 0.5. auto: kto_tag, or a column label that is true or false, as in files for KTO; a label such as 0 may be a
-    class, and is refused. null: as auto, but such a label and a low preference are ignored. "": no row is dropped."""
+    preference below 0.5. null: kto_tag, or a column label that is true or false, as in files for KTO; a label such as 0 may be a
+    class, and is refused. as_kto: as null, but it ignores such a label and a low preference. "": no row is dropped."""
 
     @property
     def _label(self) -> str | None:

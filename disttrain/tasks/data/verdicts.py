@@ -6,7 +6,8 @@ from typing import Any
 
 from disttrain.tasks.data.cells import Cells, is_blank
 
-AUTO = "auto"
+AS_KTO = "as_kto"
+"""The value of ``data.label`` under which only the true and false of KTO's files are verdicts."""
 BOOLEANS = {"true": 1.0, "false": 0.0}
 VERDICT_WORDS = BOOLEANS | {"yes": 1.0, "no": 0.0, "good": 1.0, "bad": 0.0}
 WEIGHT_KEYS = ("weight", "loss_weight", "loss", "loss_mask", "train", "training", "masked")
@@ -20,11 +21,11 @@ def is_marked_as_bad(cells: Cells, column: str | None, noun: str = "answer") -> 
     """
     if column == "":
         return False
-    if column is not None and preference_of(cells) < 0.5:
+    if column != AS_KTO and preference_of(cells) < 0.5:
         cells.note("dropped, as preference is below 0.5")
         return True
-    if column is None or column == AUTO:
-        return _has_bad_kto_label(cells, refuses_doubt=column == AUTO)
+    if column is None or column == AS_KTO:
+        return _has_bad_kto_label(cells, refuses_doubt=column is None)
     if not cells.has(column):
         raise ValueError(f"{cells.row.place} has no {column}, which data.label names ({cells.row.contents})")
     return _says_bad(cells, column, noun)
@@ -41,7 +42,7 @@ def _has_bad_kto_label(cells: Cells, refuses_doubt: bool) -> bool:
         return _says_bad(cells, "label")
     if refuses_doubt and (rating := _rating(label)) is not None and rating <= 0:
         raise ValueError(f"{cells.row.place}: label is {str(label).strip()[:20]}, which may mark a bad answer or be a class: "
-                         "set data.label=label to drop such rows, or data.label=null to learn them")  # fmt: skip
+                         "set data.label=label to drop such rows, or data.label=as_kto to learn them")  # fmt: skip
     return False
 
 

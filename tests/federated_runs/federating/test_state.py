@@ -273,8 +273,8 @@ def test_a_run_of_0_5_keeps_its_merged_buffers_and_its_quorum():
     Path("config.yaml").write_text(earlier.replace(f"format {CONFIG.version}", "format 13"))
     Path("study.yaml").write_text("federated: {}")
     for config in (continued(load_config("study.yaml"), Path("config.yaml")), terms.at_a_site(earlier, [])):
-        assert (config.federated.buffers, config.federated.min_sites) == ("average", 1)
-    assert not site_model(Queueing(), buffers="average").layout.personal
+        assert (config.federated.buffers, config.federated.min_sites) == ("all", 1)
+    assert not site_model(Queueing(), buffers="all").layout.personal
 
 
 def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_rest(caplog, monkeypatch):
@@ -282,7 +282,7 @@ def test_a_run_that_has_merged_only_running_statistics_goes_on_so_and_names_the_
         del shared["config"]["federated"]["moving"]
         return Snapshot(shared, own)
 
-    of_0_3 = "federated.moving=null", "federated.buffers=average"
+    of_0_3 = "federated.moving=null", "federated.buffers=all"
     with monkeypatch.context() as earlier:
         earlier.setattr("disttrain.federated_runs.simulated.run.Snapshot", without_the_setting)
         earlier.setattr("disttrain.training.checkpoint.store.CHECKPOINT", Format("checkpoint", 14))

@@ -63,7 +63,7 @@ def test_a_new_gpt_is_sized_once_and_for_the_runs_that_begin_with_its_weights(co
 
 @pytest.mark.parametrize("own_data", ["false", "true"])
 def test_a_stored_run_keeps_its_length_and_its_reading_of_labels(config, own_data):
-    began = load_config(config, [GPT, "data.sequence_length=128", "data.label=null", f"training.own_data={own_data}"]).config
+    began = load_config(config, [GPT, "data.sequence_length=128", "data.label=as_kto", f"training.own_data={own_data}"]).config
     store = CheckpointStore(config.parent / "checkpoints", 0, lambda: [0], token="t")
     store.save(1, Snapshot({"config": began.model_dump(mode="json")}, {}), lambda waited: True)
     resumed = load_config(config, [GPT, f"run.directory={config.parent}", "training.resume=auto"]).config
@@ -72,7 +72,7 @@ def test_a_stored_run_keeps_its_length_and_its_reading_of_labels(config, own_dat
 
 def test_a_stored_config_without_the_setting_label_learns_what_it_has_learned(config):
     config.write_text(STAMP.format(release="0.2.0", format=3) + config.read_text())
-    assert load_config(config).config.data.label is None
+    assert load_config(config).config.data.label == "as_kto"
 
 
 @pytest.mark.slow

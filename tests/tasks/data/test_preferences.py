@@ -54,7 +54,7 @@ def test_bytes_give_the_batches_that_they_gave_in_earlier_releases(tmp_path):
     path.write_text("\n".join(map(json.dumps, lines)))
     settings = {"paths": [str(path)], "sequence_length": 16, "validation_ratio": 0.2}
     digests = []
-    for config in PreferencesConfig(**settings), AnswersConfig(**settings, answer="chosen", label=None):
+    for config in PreferencesConfig(**settings), AnswersConfig(**settings, answer="chosen", label="as_kto"):
         corpus = config.build(seed=0)
         samples = [each.tolist() for side in (corpus.train, corpus.validation) for each in (*everything(side), side.sources)]
         digests.append(hashlib.sha256(json.dumps(samples).encode()).hexdigest()[:16])

@@ -43,9 +43,9 @@ def test_answers_with_a_bad_label_are_dropped_and_counted(build, column, good, b
 
 @pytest.mark.parametrize(("good", "bad"), [(1, 0), ("1.0", "-1"), ("yes", "No")])
 def test_a_label_that_may_be_a_class_is_refused_until_the_user_decides(build, good, bad):
-    with pytest.raises(ValueError, match=rf"line 2: label is {bad}, which may .* data.label=label .* data.label=null"):
+    with pytest.raises(ValueError, match=rf"line 2: label is {bad}, which may .* data.label=label .* data.label=as_kto"):
         build(labelled("label", good, bad), tokenizer="bytes")
-    assert answers(build(labelled("label", good, bad), tokenizer="bytes", label=None)) == {b"ok", b"bad"}
+    assert answers(build(labelled("label", good, bad), tokenizer="bytes", label="as_kto")) == {b"ok", b"bad"}
 
 
 @pytest.mark.parametrize("classes", [("1", "0"), ("true", "false")])
@@ -78,7 +78,7 @@ def test_a_chosen_answer_that_is_probably_the_worse_one_is_dropped(build):
     corpus = build(lines, tokenizer="bytes", answer="chosen")
     assert answers(corpus) == {b"2", b"3"}
     assert "2 rows are dropped, as preference is below 0.5" in corpus.description
-    assert len(answers(build(lines, tokenizer="bytes", answer="chosen", label=None))) == 4
+    assert len(answers(build(lines, tokenizer="bytes", answer="chosen", label="as_kto"))) == 4
 
 
 def corrected(**mark):
