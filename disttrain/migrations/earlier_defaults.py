@@ -7,8 +7,7 @@ from disttrain.strategies.rounds import InRounds
 DEFAULTS: dict[str, dict[str, Any]] = {
     "co2": {"long_rounds": "whole"},
     "diloco": {"outer_momentum": 0.9},
-    "noloco": {"period": 50},
-    "overlap_local_sgd": {"pull": 0.2},
+    "noloco": {"outer_lr": 0.7, "outer_momentum": 0.5},
     "streaming_diloco": {"outer_lr": 0.4, "outer_momentum": 0.9},
 }
 

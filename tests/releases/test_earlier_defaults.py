@@ -10,7 +10,7 @@ from tests.integrations.fixed_sites import STEPS, TWO_BY_TWO, Loop
 LONG_CO2 = {"strategy": "co2", "keeps_progress": True, "fits_link": False, "period": 8}
 RUNS = [
     ({"strategy": DiLoCoConfig(period=2)}, {"outer_momentum": 0.9}),
-    ({"strategy": "overlap_local_sgd", "period": 3}, {"pull": 0.2}),
+    ({"strategy": "noloco", "period": 3}, {"outer_lr": 0.7, "outer_momentum": 0.5}),
     ({"strategy": "diloco", "period": 3}, {"outer_momentum": 0.9}),
     ({"strategy": "streaming_diloco", "period": 3}, {"outer_momentum": 0.9, "outer_lr": 0.4}),
     (LONG_CO2, {"long_rounds": "whole"}),

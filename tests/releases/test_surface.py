@@ -18,8 +18,8 @@ UPGRADE_STEPS = (
     "data[answers].sequence_length has the default null, and had 128",
     "data[preferences].sequence_length has the default null, and had 128",
     "strategy[diloco].outer_momentum has the default 0.5, and had 0.9",
-    "strategy[noloco].period has the default 12, and had 50",
-    "strategy[overlap_local_sgd].pull has the default 0.4, and had 0.2",
+    "strategy[noloco].outer_lr has the default 1.4, and had 0.7",
+    "strategy[noloco].outer_momentum has the default 0.2, and had 0.5",
     "strategy[streaming_diloco].outer_lr has the default 0.7, and had 0.4",
     "strategy[streaming_diloco].outer_momentum has the default 0.5, and had 0.9",
 )

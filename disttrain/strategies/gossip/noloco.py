@@ -69,12 +69,11 @@ class NoLoCoConfig(GossipConfig):
     runs: ClassVar = NoLoCo
     supports_sharding: ClassVar[bool] = True
     why_not_elastic: ClassVar[str] = ""
-    period: int = Field(12, ge=1)
-    """Local steps in a round. The paper has 50, which can end behind one worker in a short run."""
+    period: int = Field(50, ge=1)
     topology: TopologyConfig = RandomMatchingConfig()
-    outer_lr: float = Field(0.7, gt=0)
-    """The outer learning rate."""
-    outer_momentum: float = Field(0.5, ge=0, lt=1)
+    outer_lr: float = Field(1.4, gt=0)
+    """The outer learning rate. The paper has 0.7 with a momentum of 0.5, which can end behind one worker in a short run."""
+    outer_momentum: float = Field(0.2, ge=0, lt=1)
     """The outer momentum."""
     pull: float = Field(0.7, gt=0)
     """How strongly workers are pulled towards their peers' models."""

@@ -39,7 +39,7 @@ class OverlapLocalSGDConfig(LocalUpdatesConfig):
 
     name: Literal["overlap_local_sgd"] = "overlap_local_sgd"
     runs: ClassVar = OverlapLocalSGD
-    pull: float = Field(0.4, gt=0, lt=1)
+    pull: float = Field(0.2, gt=0, lt=1)
     """How far workers are pulled towards the anchor, as a share of the way."""
     outer_momentum: float = Field(0.7, ge=0, lt=1)
     """The momentum of the anchor."""
