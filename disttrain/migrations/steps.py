@@ -182,7 +182,7 @@ def with_only_statistics(tree: Stored, fresh: Fresh = None) -> Stored:
     return tree | {"federated": {"moving": None} | section}
 
 
-def federated_of_0_5(tree: Stored) -> Stored:
+def _federated_of_0_5(tree: Stored) -> Stored:
     """A real round could have one site, and ``federate`` merged every buffer that changes."""
     section = tree.get("federated")
     if not isinstance(section, dict):
@@ -193,8 +193,8 @@ def federated_of_0_5(tree: Stored) -> Stored:
     return tree | {"federated": {"min_sites": 1} | section | {"buffers": buffers}}
 
 
-def _config_of_0_5(tree: Stored, fresh: Fresh) -> Stored:
-    return _with_whole_rounds(_with_its_guesses(federated_of_0_5(tree)))
+def config_of_0_5(tree: Stored, fresh: Fresh = None) -> Stored:
+    return _with_whole_rounds(_with_its_guesses(_federated_of_0_5(tree)))
 
 
 def assumed_direction(metric: str) -> str:
@@ -258,7 +258,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (CONFIG, 10): (11, _with_the_papers_fedamd),
     (CONFIG, 11): (12, with_only_statistics),  # it also lacks checkpoint.best_is, optimizer_kind and an imported adamw_lr
     (CONFIG, 12): (13, _unchanged),  # its version follows that of the checkpoint
-    (CONFIG, 13): (14, _config_of_0_5),
+    (CONFIG, 13): (14, config_of_0_5),
     (ATTACH_STATE, 1): (2, _unchanged),
     (ATTACH_STATE, 2): (3, _attach_state_of_0_3),
     (ATTACH_STATE, 3): (4, _unchanged),  # without a backlog, no round was late

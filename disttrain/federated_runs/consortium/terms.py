@@ -103,8 +103,15 @@ def for_sites(config: RunConfig) -> str:
 
 def differences(config: RunConfig, published: str) -> list[str]:
     """Returns the settings in which a config is not the one that its run has published."""
-    here, there = _flat(_tree(for_sites(config))), _flat(_tree(published))
+    here, there = _flat(_tree(for_sites(config))), _flat(_as_of_today(_tree(published)))
     return [f"{key}: {there[key]} there, {here.get(key)} here" for key in there if there[key] != here.get(key)]
+
+
+def _as_of_today(tree: dict[str, Any]) -> dict[str, Any]:
+    """Migrates the published config of a run that began before 0.6.0. It has no stamp, but lacks ``min_sites``."""
+    section = tree.get("federated")
+    is_earlier = isinstance(section, dict) and "min_sites" not in section
+    return dict(migration("steps").config_of_0_5(tree)) if is_earlier else tree
 
 
 def sections_with_code(config: RunConfig | str) -> list[str]:
@@ -131,8 +138,7 @@ def at_a_site(published: str, overrides: Sequence[str]) -> RunConfig:
     named, tree = [each.partition("=")[0] for each in overrides], _shared(_tree(published))
     if isinstance(section := tree.get("federated"), dict) and "moving" not in section:  # a run that 0.3.0 has begun
         tree = migration("steps").with_only_statistics(tree)
-    if isinstance(section, dict) and "min_sites" not in section:  # one that 0.5.0 has begun
-        tree = migration("steps").federated_of_0_5(tree)
+    tree = _as_of_today(tree)
     fixed = [key for key in named if key not in SITES_OWN and (_is_in(key, FIXED) or key == "training")]
     if fixed:  # the section training has fixed keys too
         raise UserError(f"{fixed[0]} {OWNER_DECIDES}: leave it out")
