@@ -72,12 +72,12 @@ def with_a_diary(config, directory, seconds, *overrides):
     request = StopRequest().listen()
     loaded = load_config(config, [f"run.directory={directory}", *overrides])
     session = Session(loaded.config, RankInfo.from_environment(), request)
-    after_step, diary = session.strategy.after_step, {}
+    diary = {}
     retimes = session.strategy.may_retime = "strategy.fragments=4" in overrides and "strategy.delay=3" not in overrides
 
     def noting_after_step():
         time.sleep(seconds)
-        after_step()
+        type(session.strategy).after_step(session.strategy)  # co2 changes its class
         if retimes and session.strategy.steps % 23 == 0:
             session.strategy.retime(*TIMES[session.strategy.steps // 23 % len(TIMES)])
         if not session.world.log.is_cut_off:
