@@ -10,7 +10,7 @@ modules do. It never holds the state of both kinds.
 An elastic run that fits its link begins with long rounds, because a newcomer could not tell the kind of a snapshot.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -18,8 +18,9 @@ from torch import Tensor
 from disttrain.core.parameters import Layout
 from disttrain.strategies.local_updates.co2 import CO2
 from disttrain.strategies.local_updates.period_fitting import WithFittedPeriod
+from disttrain.strategies.roles import Cadence
 from disttrain.strategies.thin_link.config import ThinLinkConfig
-from disttrain.strategies.thin_link.defaults import FRAGMENTS
+from disttrain.strategies.thin_link.defaults import FRAGMENTS, MOST_REACH, delay_for_skips
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
@@ -82,6 +83,7 @@ class LongRounds(WithFittedPeriod, ThinLink):
     """``thin_link`` in fragments, whose period fits the link as that of ``co2`` does. Its ``config`` is ``thin_link``'s."""
 
     may_retime = True
+    _delay_for_skips = 0
 
     def __init__(self, config: Any) -> None:
         self._of_co2 = config
@@ -95,8 +97,20 @@ class LongRounds(WithFittedPeriod, ThinLink):
 
     def after_step(self) -> None:
         super().after_step()
-        if self.steps > 0 and 0 in self.timetable.ages(self.steps):
+        if self.steps > 0 and self.steps % self.delay == 0:  # the fitter's report gets as long as an exchange
             self.fit_period()
+            delay = min(self.period, self.gap + self._delay_for_skips)
+            if delay != self.delay:
+                self.retime(self.period, delay)
+
+    @property
+    def cadence(self) -> Cadence:
+        """Tells the balancer that a slow worker's step may span ``MOST_REACH`` steps, because the delay then grows."""
+        cadence = super().cadence
+        return cadence._replace(reach=max(cadence.reach, MOST_REACH))
+
+    def allow_for_skips(self, spans: Sequence[int]) -> None:
+        self._delay_for_skips = delay_for_skips(spans, self.cadence.reach)
 
     @property
     def arrangement(self) -> dict[str, int]:

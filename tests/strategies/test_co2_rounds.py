@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from disttrain.core.errors import UserError
+from disttrain.driver.balance.balancer import SHORTEST_REACH
 from disttrain.integrations.choice import chosen
 from disttrain.strategies import CO2Config, ThinLinkConfig
 from disttrain.strategies.local_updates.period_fitting import PeriodFitter
@@ -16,7 +17,7 @@ from tests.strategies.loops import engine_of, gradients_for
 def slow_link():
     """The whole model's exchange needs 6 steps from step 3 on, and from step 10 on a fragment's needs 2."""
 
-    def next_period(fitter, steps, period):
+    def next_period(fitter, steps, period, delay):
         return 2 if steps >= 10 else 6 if steps == 3 else period
 
     return patch.object(PeriodFitter, "next_period", next_period)
@@ -68,6 +69,18 @@ def test_after_the_change_the_outer_step_suits_the_optimizer():
     with slow_link():
         assert trained(CO2Config(), 12, build=adamw).strategy.outer.isotropic
         assert trained(CO2Config(), 12).strategy.outer.lr == 1
+
+
+@pytest.mark.parametrize("fits_link", [True, False])
+def test_the_delay_makes_room_for_a_slow_workers_step(fits_link):
+    engine = trained(CO2Config(keeps_progress=True, period=8, fits_link=fits_link), 4)
+    strategy = engine.strategy
+    assert strategy.cadence.reach >= SHORTEST_REACH
+    for longest_step, delay in ((6, 4), (12, 7), (30, 1), (2, 2), (1, 1)):
+        strategy.allow_for_skips([1, longest_step])
+        for step in range(8):
+            engine.step(gradients_for(engine, step))
+        assert (strategy.period, strategy.delay) == (8, delay)
 
 
 def straight_and_resumed(world, sites, settings):

@@ -40,6 +40,7 @@ from disttrain.strategies.local_updates.cost_saving import CostSaving
 from disttrain.strategies.local_updates.reports import Reporter
 from disttrain.strategies.pending import Pending
 from disttrain.strategies.roles import late_gradients_of
+from disttrain.strategies.thin_link.defaults import delay_for_skips
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.world import CPU, InFlight
 
@@ -73,7 +74,7 @@ class Chooser:
         self._choice = torch.tensor([Choice()], device=CPU)  # a tensor, so that it is saved with the state
         self._reports = Pending([len(Measures._fields)], self._choice, _summary)  # one slot, number 0, for the reports in flight
         self._has_skips = False  # whether slow workers skip steps, which rules out averaged gradients
-        self._longest_step = 1  # how many steps of the run a slow worker's step spans
+        self._delay_for_skips = 0
         self._announcer = ChoiceAnnouncer(strategy, estimates, self._config.link)
         self.may_compress: bool = self._config.compresses_gradients
         self.may_delay = True
@@ -117,7 +118,7 @@ class Chooser:
     def allow_for_skips(self, spans: Sequence[int], reach: int) -> None:
         """Learns how many steps of the run one step of each worker spans. The delay will cover those up to ``reach``."""
         self._has_skips = max(spans, default=1) > 1
-        self._longest_step = max((span for span in spans if span <= reach), default=1)
+        self._delay_for_skips = delay_for_skips(spans, reach)
 
     @property
     def choice(self) -> Choice:
@@ -377,7 +378,7 @@ class Chooser:
         choice = self.choice
         measures = self._estimates.measures
         rounds = RoundSettings(self._rounds.period, self._rounds.delay)
-        self._update_choice(late=self._longest_step // 2)
+        self._update_choice(late=self._delay_for_skips)
         delay = rounds.delay + self.choice.late - choice.late  # replaces the old allowance for a slow worker by the new one
         better = rounds._replace(delay=max(1, min(rounds.period, delay)))
         if self._estimates.is_link_known and (self._config.adapts or is_the_first_measurement):

@@ -47,12 +47,9 @@ from disttrain.strategies.roles import (
     reduce_in_place,
 )
 from disttrain.strategies.thin_link.config import ThinLinkConfig
-from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE
+from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE, MOST_REACH
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.worlds.world import InFlight, Lane, World
-
-MOST_REACH = 12
-"""The delay grows to cover a slow worker's step, if that step spans at most so many steps of the run."""
 
 
 class Auto(

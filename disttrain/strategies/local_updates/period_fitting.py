@@ -63,10 +63,10 @@ class PeriodFitter:
             self._exchange = max(self._exchange, round(seconds * SECOND))
         self._is_warm = True
 
-    def next_period(self, steps: int, period: int) -> int:
-        """Returns the period of the next round, and sends this worker's report if one is due. All workers call it at a close."""
+    def next_period(self, steps: int, period: int, delay: int) -> int:
+        """Returns the steps between the next exchanges, and sends a report if one is due. All call it once in ``delay`` steps."""
         summary = self._reports.take(0)  # before the next report takes its slot
-        self._report_if_due(steps, period)
+        self._report_if_due(steps, delay)
         if summary is None:
             return period
         exchange, step = summary[0].tolist()
@@ -107,6 +107,11 @@ class WithFittedPeriod(LocalUpdates):
     def fits_link(self) -> bool:
         raise NotImplementedError
 
+    @property
+    def gap(self) -> int:
+        """The steps that each fragment has the link to itself, rounded up."""
+        return -(-self.period // len(self.fragments))
+
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         self._fitter: PeriodFitter | None = None
@@ -129,11 +134,11 @@ class WithFittedPeriod(LocalUpdates):
         return mean
 
     def fit_period(self) -> None:
-        """Chooses the period of the next round, at a close. It logs the first change, and then only large ones."""
+        """Chooses the period of the next round. It logs the first change, and then only large ones."""
         if self._fitter is None:
             return
-        delay = self._fitter.next_period(self.steps, self.delay)
-        if delay == self.delay:
+        delay = self._fitter.next_period(self.steps, self.gap, self.delay)
+        if delay == self.gap:
             return
         period = delay * len(self.fragments)
         self.timetable.change(self.steps, period, delay, anew=period == delay)

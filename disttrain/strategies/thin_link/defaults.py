@@ -3,12 +3,13 @@
 AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
 so the outer learning rate is a power of n.
 
-Each function below returns the outer step for one kind of run. Their arguments share these meanings. ``senders`` is the effective
+Each function named ``for_…`` returns the outer step for one kind of run. Their arguments share these meanings. ``senders`` is the effective
 n of an exchange: 1 / Σw² for the workers' weights w. It is fractional if the weights differ. ``steps`` is the optimizer's kind:
 ``NORMALISED`` like Adam, or ``ISOTROPIC`` like Muon. *Refined* deltas are sums of steps that each worker has made isotropic
 itself (`refined_steps.py`).
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from disttrain.compression import EF14
@@ -53,6 +54,13 @@ MAX_PERIOD_FOR_ISOTROPIC = 16
 """In longer rounds, the mean of refined deltas gains nothing from the isotropic step."""
 FEWEST_STEPS_TO_REFINE = 256
 """Refined steps make less progress at first, and a shorter run ends before they catch up. This holds for ``auto``."""
+MOST_REACH = 12
+"""Under ``auto`` and ``co2``, the delay grows to cover a slow worker's step that spans at most so many steps of the run."""
+
+
+def delay_for_skips(spans: Sequence[int], reach: int) -> int:
+    """Returns the steps to add to the delay, if each worker's step ``spans`` so many of the run's. Beyond ``reach``, others wait."""
+    return max((span for span in spans if span <= reach), default=1) // 2
 
 
 def for_whole_models(senders: float, pulls: bool) -> OuterStep:

@@ -84,7 +84,7 @@ def periods_over(exchanges, step=0.1, cost_saving=None):
         for _ in range(periods[-1]):
             steps, now[0] = steps + 1, now[0] + step
             fitter.count_step()
-        periods.append(fitter.next_period(steps, periods[-1]))
+        periods.append(fitter.next_period(steps, periods[-1], periods[-1]))
         fitter.note_exchange(seconds)
     return periods[1:]
 
