@@ -395,7 +395,12 @@ class Stepping:
 
     @property
     def _bound(self) -> float:
-        return min(math.inf if self.clip_norm is None else self.clip_norm, self.route.loops_bound)
+        return min(math.inf if self.clip_norm is None else self.clip_norm, self._loops_bound)
+
+    @property
+    def _loops_bound(self) -> float:
+        """The bound of the loop's own clipping, on which all workers have agreed. An elastic run reads it in the record."""
+        return self.route.loops_bound
 
     def _widen_if_needed(self, step: int) -> None:
         """Lets the strategy take in the parameters that the optimizer has begun to train, such as an unfrozen layer's."""

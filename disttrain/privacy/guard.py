@@ -29,6 +29,7 @@ from disttrain.hub.store.joining import JoinLine
 from disttrain.integrations.request import Request
 from disttrain.privacy.batches import ONE_BATCH, BatchParts
 from disttrain.privacy.budget import MOST_NOISE, Budget, Mechanism
+from disttrain.privacy.losses import watch_losses
 
 TWISTER_WORDS = slice(24, 24 + 624 * 8)
 """The bytes of a CPU generator's state that hold the Mersenne Twister's words."""
@@ -104,6 +105,7 @@ class Privacy:
             raise UserError(f"attach(privacy=...): {problem}")
         if optimizer is not self._optimizer:
             self._follow(optimizer)
+            watch_losses(optimizer.original_optimizer)
             getattr(model, "_module", model).register_forward_pre_hook(self._undo_a_seed)
             if not optimizer.secure_mode:
                 self._loader.generator = make_secret(torch.Generator())  # it seeds the loader's worker processes

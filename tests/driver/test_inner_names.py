@@ -19,6 +19,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
 from disttrain.driver import inner_ddp, inner_fsdp2
 from disttrain.driver.inner_ddp import InnerDDP
+from disttrain.driver.model_state.distributed_checkpoints import GIVEN_THE_PLANNER, PACKAGE
 from disttrain.tools.attaching.startup import sitecustomize
 from disttrain.worlds.process.key_value_stores import serve_store
 from tests.driver.loops import small_model
@@ -85,6 +86,24 @@ def without_each_name_of_fsdp(world):
 
 def test_each_name_of_fsdp_is_missed_at_the_start(workers):
     assert min(workers(2, without_each_name_of_fsdp)) >= 40
+
+
+def without_the_names_for_saving_and_clipping(world):
+    in_modules = [".".join(path.split(".")[:2]) for path in GIVEN_THE_PLANNER]  # a class would inherit a method that it lacks
+    saving = [(import_module(PACKAGE), path, {"strategy": "gossip"}) for path in in_modules]
+    delay = {"strategy": "ddp_cast", "delay": 1}
+    clipping = [(torch.nn.utils.clip_grad, name, delay) for name in ("_get_total_norm", "_clip_grads_with_norm_")]
+    for owner, path, settings in saving + clipping:
+        model = small_model()
+        with patch.object(sys, "excepthook"), without(owner, path), pytest.raises(UserError, match=TESTED) as error:
+            disttrain.attach(model, torch.optim.SGD(model.parameters(), 0.1), **settings)
+        assert path.rpartition(".")[2] in str(error.value)
+    return len(saving + clipping)
+
+
+@pytest.mark.new_processes
+def test_each_name_for_saving_and_clipping_is_missed_at_the_start(workers):
+    assert workers(2, without_the_names_for_saving_and_clipping) == [5, 5]
 
 
 def private_names_in(path):

@@ -15,20 +15,24 @@ from importlib import import_module
 from typing import Any
 
 from disttrain.core.errors import UserError
+from disttrain.core.inner_names import View
 from disttrain.core.wrapping import replaced
 
 PACKAGE = "torch.distributed.checkpoint"
 GIVEN_THE_PLANNER = (
-    ("state_dict_saver", "", "_save_state_dict"),
+    "state_dict_saver._save_state_dict",
     # async_save() plans later, when the strategy may have finished, or in another process.
-    ("_async_thread_executor", "_ThreadBasedAsyncCheckpointExecutor", "execute_save"),
-    ("_async_process_executor", "_ProcessBasedAsyncCheckpointExecutor", "execute_save"),
+    "_async_thread_executor._ThreadBasedAsyncCheckpointExecutor.execute_save",
+    "_async_process_executor._ProcessBasedAsyncCheckpointExecutor.execute_save",
 )
-"""The module, the class if there is one, and the name of each function."""
 OTHER_PLANNER = (
     "the workers have different weights until finish(), and a distributed checkpoint by {planner} could mix them: "
     "save after finish(), or use a subclass of torch's DefaultSavePlanner"
 )
+
+
+class _Package(View):
+    library = "the distributed checkpoint"
 
 
 class _Wrapping:
@@ -41,10 +45,10 @@ class _Wrapping:
     @contextmanager
     def __call__(self) -> Iterator[None]:
         if not self._users:
-            for module_name, class_name, name in GIVEN_THE_PLANNER:
-                module = import_module(f"{PACKAGE}.{module_name}")
-                owner = getattr(module, class_name) if class_name else module
-                self._undo.enter_context(replaced(owner, name, _with_the_lowest_rank(getattr(owner, name))))
+            package = _Package(import_module(PACKAGE))
+            for path in GIVEN_THE_PLANNER:
+                owner, _, name = path.rpartition(".")
+                self._undo.enter_context(replaced(package.look_up(owner), name, _with_the_lowest_rank(package.look_up(path))))
         self._users += 1
         try:
             yield

@@ -12,7 +12,6 @@ from disttrain.driver.routes.base import GradientRoute, TrainingLoop
 from disttrain.driver.routes.common_steps import CommonSteps
 from disttrain.driver.routes.in_step import StepRoute
 from disttrain.driver.routes.late_sending import LateSending
-from disttrain.driver.routes.loops_clipping import LoopsClipping
 from disttrain.driver.routes.trial_steps import TrialSteps
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import late_gradients_of
@@ -40,7 +39,6 @@ class DelayedRoute(GradientRoute):
         self._undo = undo
         self._late_sending: LateSending | None = None
         self._common_steps: CommonSteps | None = None
-        self._own_bound = math.inf  # of the loop's clipping in this step
         if strategy.gradients is not None and strategy.gradients.runs_inline:  # a lane of nccl
             trained = [parameter for parameter in parameters if parameter.requires_grad]
             self._late_sending = LateSending(strategy, modules, trained, undo)
@@ -52,9 +50,6 @@ class DelayedRoute(GradientRoute):
         if world.size > 1 and not self._strategy.context.knows_the_loop:  # such a loop may omit steps
             trained = [p for group in loop.optimizer.param_groups for p in group["params"] if p.requires_grad]
             self._common_steps = CommonSteps(world, loop.weights.module, trained, lambda: loop.completes, self._undo)
-            self._clipping = LoopsClipping(
-                lambda: [p for group in loop.optimizer.param_groups for p in group["params"]], self._undo
-            )
 
     @property
     def loops_bound(self) -> float:
@@ -71,8 +66,7 @@ class DelayedRoute(GradientRoute):
     def before_step(self) -> None:
         if self._loop.is_in_join:
             raise UserError("join() cannot stand in for a worker under delay=1: set delay=0, or remove join()")
-        if self._common_steps is not None:
-            self._own_bound = self._clipping.take_back()
+        self._in_step.before_step()
         self._trials.before_step()
         if self._late_sending is not None:
             self._late_sending.end_step()
@@ -81,8 +75,8 @@ class DelayedRoute(GradientRoute):
         if self._common_steps is not None:
             late = late_gradients_of(self._strategy)
             assert late is not None
-            self._common_steps.before_step(self._loop.counts.steps - 1, bool(late.waits_left), self._own_bound)
-            self._own_bound = math.inf
+            own_bound = self._in_step.loops_bound if has_gradients else math.inf
+            self._common_steps.before_step(self._loop.counts.steps - 1, bool(late.waits_left), own_bound)
         return self._in_step.exchange(has_gradients)
 
     def check_the_step(self) -> None:

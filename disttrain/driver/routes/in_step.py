@@ -6,6 +6,7 @@ the delay.
 Under FSDP, ``world.shard_group`` is the group of this worker's processes, and ``world.part`` is this process's part of the model.
 """
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -16,13 +17,16 @@ from disttrain.core.complex_pairs import as_reals, complex_if, gradient_as_reals
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.products import lengths
-from disttrain.driver.routes.base import GradientRoute
+from disttrain.driver.routes.base import GradientRoute, TrainingLoop
+from disttrain.driver.routes.loops_clipping import LoopsClipping
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.roles import MayDelayGradients, delays_gradients, overwrite
+from disttrain.worlds.world import Lane
 
 OWN_GRADIENT = (
-    "gradients are exchanged in optimizer.step(), so what the loop does before, such as clipping, sees this worker's own gradient"
+    "gradients are exchanged in optimizer.step(), so what the loop does before sees this worker's own gradient. A final "
+    "clip_grad_norm_ of all parameters is applied to the mean"
 )
 """A note that the integrations log at the start of a run."""
 
@@ -50,6 +54,29 @@ class StepRoute(GradientRoute):
     def __init__(self, strategy: Strategy, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
         self._strategy = strategy
         self._trained = parameters
+        self._clipping: LoopsClipping | None = None
+        self._bounds: Lane | None = None  # on which fixed workers agree on the bound of their loops' clipping
+        self._bound = math.inf
+
+    def follow(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        strategy = self._strategy
+        world = strategy.world
+        if world.elastic or (world.size > 1 and not strategy.context.knows_the_loop):
+            self._clipping = LoopsClipping(
+                lambda: [p for group in loop.optimizer.param_groups for p in group["params"]], loop.weights.undo
+            )
+            if not (world.elastic or delays_gradients(strategy)):  # these send the bound with messages that they have anyway
+                self._bounds = world.lane("bounds")
+
+    def before_step(self) -> None:
+        if self._clipping is not None:
+            self._bound = self._clipping.take_back()
+
+    @property
+    def loops_bound(self) -> float:
+        """This worker's own bound. Among fixed workers without a delay, :meth:`exchange` replaces it by the least of all."""
+        return self._bound
 
     @property
     def _parameters(self) -> Mapping[str, Tensor]:
@@ -71,6 +98,9 @@ class StepRoute(GradientRoute):
         elif strategy.work is not None:  # the worker's weight in the mean; None if all count equally
             strategy.work = torch.zeros_like(strategy.work)
         norm = self._exchange(has_gradients)
+        if self._bounds is not None:
+            own = torch.tensor([[self._bound if has_gradients else math.inf]], device="cpu")
+            self._bound = float(self._bounds.start(self._bounds.gather, own).take().min())
         if strategy.context.find_unused_parameters:
             self._drop_zeros()
         return norm

@@ -1,6 +1,6 @@
-"""Lets a loop's ``clip_grad_norm_`` clip the workers' mean under a delay, as it does under DDP.
+"""Lets a loop's ``clip_grad_norm_`` clip the workers' mean, as it does under DDP, where only the step exchanges gradients.
 
-The loop clips its own gradient, because the mean arrives a step later. The mean of clipped gradients is shorter than the clipped
+The loop clips its own gradient, because the mean is not there yet. The mean of clipped gradients is shorter than the clipped
 mean, by up to the root of the number of workers. So if that call was the loop's last change of the gradients, the step scales
 them back, and the driver clips the mean to the same bound.
 
@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn.utils import clip_grad
 
 from disttrain.core.dtensors import gathered, shard_of
+from disttrain.core.inner_names import refuse_a_missing_name
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import wrapped
 
@@ -36,8 +37,10 @@ class LoopsClipping:
         self._parameters = parameters
         self._call: _ClippingCall | None = None
         if not _watching:
-            _wrappers.enter_context(wrapped(clip_grad, "_get_total_norm", _norm))
-            _wrappers.enter_context(wrapped(clip_grad, "_clip_grads_with_norm_", _clip))
+            for name, wrapper in {"_get_total_norm": _norm, "_clip_grads_with_norm_": _clip}.items():
+                if not hasattr(clip_grad, name):
+                    refuse_a_missing_name("clip_grad_norm_", name)
+                _wrappers.enter_context(wrapped(clip_grad, name, wrapper))
         _watching.add(self)
         undo.callback(self._close)
 

@@ -28,7 +28,6 @@ from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.graph_capture import refuse_graph_capture
 from disttrain.driver.inner_fsdp2 import fsdp_groups_of
-from disttrain.driver.routes.base import TrainingLoop
 from disttrain.driver.routes.gradient_jobs import GradientJobs
 from disttrain.driver.routes.in_step import StepRoute
 from disttrain.driver.routes.partial_gradients import PartialGradients
@@ -58,15 +57,10 @@ class ShardsInTheStep(StepRoute):
     There is a ``proof`` if the route takes the place of FSDP's own all-reduce.
     """
 
-    _loop: TrainingLoop | None = None
-
     def __init__(self, strategy: Strategy, part: OwnShards, proof: ReductionProof | None) -> None:
         super().__init__(strategy, lambda: part.model.trained)
         self._part = part
         self._proof = proof
-
-    def follow(self, loop: TrainingLoop) -> None:
-        self._loop = loop
 
     def _exchange(self, has_gradients: bool) -> Tensor:
         """Swaps the gradients for the previous step's means, and returns their norm. The base class's ``exchange`` calls it."""
@@ -75,7 +69,6 @@ class ShardsInTheStep(StepRoute):
         return self._norm_of_the_means()
 
     def _norm_of_the_means(self) -> Tensor:
-        assert self._loop is not None
         return self._loop.weights.norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
 
     def _prove(self) -> None:

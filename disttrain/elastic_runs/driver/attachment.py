@@ -1,5 +1,6 @@
 """The driver of a worker in an elastic run. It has all that differs from the core's driver for fixed workers."""
 
+import math
 from functools import cached_property
 from typing import Any
 
@@ -33,6 +34,8 @@ class ElasticAttachment(Attachment):
     """Records which common rounds this worker's state has. Only a worker's leader has it."""
     site_buffers: SiteBuffers | None = None
     _stalls = 0  # how many of the consecutive non-finite steps had no tick
+    _common_rates: tuple[float, ...] | None = None
+    _common_bound: float | None = None
 
     @cached_property
     def balancer(self) -> ElasticBalancer:
@@ -69,13 +72,19 @@ class ElasticAttachment(Attachment):
 
     def _reduce_gradients(self, has_gradients: bool) -> Tensor:
         self.status.rates = self._rates.scheduled(self.counts.updates) if has_gradients else None
+        self.status.clip_norm = self.route.loops_bound if has_gradients and self.route.loops_bound < math.inf else None
         with self.weights.live():  # each round compares some weights
-            return super()._reduce_gradients(has_gradients)
+            norm = super()._reduce_gradients(has_gradients)
+        self._common_rates, self._common_bound = self.status.common_settings()
+        return norm
+
+    @property
+    def _loops_bound(self) -> float:
+        return self._common_bound or math.inf
 
     def _lend_common_rates(self) -> None:
-        rates = self.status.common_rates()
-        if rates is not None:
-            self._rates.lend(rates)
+        if self._common_rates is not None:
+            self._rates.lend(self._common_rates)
             self._lent_rates.callback(self._rates.give_back)
 
     # --- gradients that are not finite ---------------------------------------------------------------------------------------

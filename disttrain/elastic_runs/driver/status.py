@@ -34,6 +34,7 @@ class PiggybackedStatus(StatusExchange):
         efforts: the workers' timings that the balancer has not got yet, each with the tick at which it is due.
         validation: this site's latest validation, which is sent with every round.
         rates: the optimizer's settings for the next step, if all workers must make it with the same.
+        clip_norm: the bound of the loop's clipping in that step, if it has clipped.
         sends_metrics: False under differential privacy, which covers only the deltas.
     """
 
@@ -43,6 +44,7 @@ class PiggybackedStatus(StatusExchange):
         if world is not None:
             self._world, self._log = world, world.log
         self.rates: tuple[float, ...] | None = None
+        self.clip_norm: float | None = None
         self.wish: Literal["stop", "finish"] | None = None
         self.efforts: deque[tuple[int, dict[int, Effort]]] = deque()
         self.validation: Validation | None = None
@@ -98,12 +100,15 @@ class PiggybackedStatus(StatusExchange):
             due.append(self.efforts.popleft()[1])
         return due
 
-    def common_rates(self) -> tuple[float, ...] | None:
-        """Returns the :attr:`rates` of the first worker that has trained for the last round; None if none has."""
+    def common_settings(self) -> tuple[tuple[float, ...] | None, float | None]:
+        """Returns the :attr:`rates` and the :attr:`clip_norm` of the first worker that has sent each for the last round."""
 
-        def of_the_record() -> tuple[float, ...] | None:
-            sent = (each.progress.rates for each in self._log.last.contributions if each.progress.rates)
-            return None if self._log.is_cut_off else next(sent, None)
+        def of_the_record() -> tuple[tuple[float, ...] | None, float | None]:
+            if self._log.is_cut_off:
+                return None, self.clip_norm
+            sent = [each.progress for each in self._log.last.contributions]
+            rates = next((each.rates for each in sent if each.rates), None)
+            return rates, next((each.clip_norm for each in sent if each.clip_norm), None)
 
         return self._shard_group.from_leader(of_the_record)
 
@@ -167,6 +172,7 @@ class PiggybackedStatus(StatusExchange):
             epochs=self._balancer.epochs,
             validation=self.validation,
             rates=self.rates,
+            clip_norm=self.clip_norm,
         )
         if self._tokens and not self._world.is_private:
             self._tokens_under_way[tick] = self._tokens

@@ -211,6 +211,8 @@ class Progress(WireMessage):
     """How often the worker goes through its own data in the whole run."""
     rates: tuple[FiniteFloat, ...] | None = None
     """The next step's learning rates and momenta, if the payload is a gradient: see ``driver/optimizers/learning_rates.py``."""
+    clip_norm: Annotated[FiniteFloat, Field(gt=0)] | None = None
+    """The norm to which the worker's loop would have clipped this gradient: see ``driver/routes/loops_clipping.py``."""
     validation: Validation | None = None
 
 

@@ -3,7 +3,7 @@
 AdamW and Muon make steps of a fixed length, most of which is noise. The mean of n workers' steps is shorter than each of them,
 so the outer learning rate is a power of n.
 
-Each function named ``for_…`` returns the outer step for one kind of run. Their arguments share these meanings. ``senders`` is the effective
+The functions ``for_…`` return the outer step for one kind of run, and share their arguments. ``senders`` is the effective
 n of an exchange: 1 / Σw² for the workers' weights w. It is fractional if the weights differ. ``steps`` is the optimizer's kind:
 ``NORMALISED`` like Adam, or ``ISOTROPIC`` like Muon. *Refined* deltas are sums of steps that each worker has made isotropic
 itself (`refined_steps.py`).
@@ -59,7 +59,7 @@ MOST_REACH = 12
 
 
 def delay_for_skips(spans: Sequence[int], reach: int) -> int:
-    """Returns the steps to add to the delay, if each worker's step ``spans`` so many of the run's. Beyond ``reach``, others wait."""
+    """Returns the steps to add to the delay, if each worker's step ``spans`` so many of the run's, up to ``reach``."""
     return max((span for span in spans if span <= reach), default=1) // 2
 
 

@@ -56,7 +56,7 @@ def documents_at(
             held_out = [_printable(str(each.path)) for each in taken if each.path != place and _is_held_out(each.name)]
             if 0 < len(held_out) < len(taken) and not mixes_splits:
                 raise ValueError(f"{held_out[0]} is named like held-out data, and would be read with the rest of its folder: "
-                                 "name only the files of one split in data.paths, or set data.mixes_splits=true")  # fmt: skip
+                                 "name the files that you want. In a config, data.mixes_splits=true reads all")  # fmt: skip
             for name in held_out:
                 notes.add("file", "named like held-out data, but read like all others", name)
             skipped += others

@@ -40,9 +40,11 @@ from disttrain.worlds.process.shutdown import DONE, STOPPED
 DEFAULT_SUFFIXES = (".txt", ".md", ".rst", ".jsonl", ".ndjson", ".parquet")
 
 
-def find_inputs(paths: Sequence[str], suffixes: Sequence[str], notes: Notes | None = None) -> list[Document]:
+def find_inputs(
+    paths: Sequence[str], suffixes: Sequence[str], notes: Notes | None = None, mixes_splits: bool = False
+) -> list[Document]:
     """Finds the files that ``paths`` name. If a folder has none of the default suffixes, its other files of rows are taken."""
-    return documents_at(paths, suffixes, ROW_SUFFIXES if tuple(suffixes) == DEFAULT_SUFFIXES else (), notes)
+    return documents_at(paths, suffixes, ROW_SUFFIXES if tuple(suffixes) == DEFAULT_SUFFIXES else (), notes, mixes_splits)
 
 
 def prepare(
@@ -57,7 +59,8 @@ def prepare(
     """Prepares a folder of tokens; returns an exit code. If ``stop()`` becomes true, it saves its progress and ends."""
     with users_mistakes():
         skipped = Notes()
-        inputs = find_inputs(paths, suffixes, skipped)
+        has_begun = (output / RECIPE).is_file() or (output / MANIFEST).is_file()  # so its files are chosen, and compared below
+        inputs = find_inputs(paths, suffixes, skipped, mixes_splits=has_begun)
         encoder = load_encoder(tokenizer, separator)
         if (output / MANIFEST).is_file():
             return _already_done(output, encoder, inputs)

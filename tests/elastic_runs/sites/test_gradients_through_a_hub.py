@@ -5,9 +5,11 @@ from copy import deepcopy
 
 import pytest
 import torch
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from disttrain.core.dtensors import gathered
 from disttrain.core.errors import UserError
+from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS
 from disttrain.elastic_runs.driver.optimizer_state import load_whole_state, whole_state
 from tests.integrations.broken_sites import nan_in_data
 from tests.integrations.sharded_site import OPTIMIZERS, model_in
@@ -50,6 +52,31 @@ def test_all_step_at_the_first_sites_rates_and_a_newcomer_replays_with_them(line
     assert sites[1].optimizer.param_groups[0]["lr"] == 1e-2
 
 
+def test_a_loops_clipping_reaches_the_mean_also_at_a_site_that_replays_steps(line, caplog, monkeypatch):
+    """Each site's gradient has the same norm, 2, in a direction of its own. A mean of clipped ones would be shorter than 1."""
+    lengths = []
+
+    def make_step(site):
+        before = parameters_to_vector(site.model.parameters()).detach()
+        for parameter in site.model.parameters():
+            parameter.grad = torch.zeros_like(parameter)
+        site.model[0].bias.grad[site.world.rank] = 2.0
+        clip_grad_norm_(site.model.parameters(), 1.0)
+        step = site.step
+        site.optimizer.step()
+        if site.step == step + 1 > 2 * WARM_UP_STEPS:
+            moved = before - parameters_to_vector(site.model.parameters()).detach()
+            lengths.append((int(moved.count_nonzero()), float(moved.norm())))
+
+    monkeypatch.setattr(Site, "make_step", make_step)
+    settings = compressed(optimizer=lambda model: torch.optim.SGD(model.parameters(), 1.0), compressor={"name": "identity"})
+    sites = together(line, settings, settings)
+    assert ([site.error for site in sites], sites[0].digest) == ([None, None], sites[1].digest)
+    assert STRAYED not in caplog.text
+    of_both = [length for senders, length in lengths if senders == 2]
+    assert of_both == pytest.approx([1.0] * max(1, len(of_both)), rel=1e-3)
+
+
 def huge_data(site, batch):
     if site.step == 30:
         batch.mul_(1e4)
@@ -86,7 +113,7 @@ def test_a_site_whose_gradients_are_never_finite_ends(line):
 
 def test_a_missing_gradient_is_refused_unless_the_strategy_expects_that(line, caplog):
     site = Site(line, "alone", **compressed())
-    assert "what the loop does before, such as clipping, sees this worker's own gradient" in caplog.text
+    assert "what the loop does before sees this worker's own gradient" in caplog.text
     site.model[0](torch.ones(1, 16)).sum().backward()
     with pytest.raises(UserError, match=r"2\.weight has no gradient in this step: freeze it, or set the strategy's find_unused"):
         site.optimizer.step()

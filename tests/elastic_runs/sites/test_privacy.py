@@ -9,7 +9,7 @@ import sys
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +18,7 @@ import torch
 from opacus import PrivacyEngine
 from opacus.utils.batch_memory_manager import BatchMemoryManager
 from opacus.utils.uniform_sampler import UniformWithReplacementSampler
+from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import disttrain
@@ -352,6 +353,36 @@ def test_a_site_that_skips_steps_in_a_run_trains_whole_batches(line, coordinator
     exchange.finish()
     assert loop.steps == [batches[0], None, batches[2], batches[3], batches[0], batches[1]]
     assert counted() == 5
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    ("options", "tokens", "couples_rows"),
+    [
+        ({}, (), False),
+        ({}, (301,), False),
+        ({"ignore_index": 0}, (), True),
+        ({"ignore_index": -100}, (301,), True),
+        ({"ignore_index": 0, "label_smoothing": 0.1}, (), True),
+        ({"weight": True}, (), True),
+        ({"ignore_index": 0, "weight": True, "reduction": "none"}, (301,), False),
+    ],
+)
+def test_a_loss_whose_divisor_depends_on_the_other_rows_is_refused(line, options, tokens, couples_rows, dtype):
+    def backward(model, batch):
+        logits = (model(batch) * torch.tensor([1.0, -1.0])).to(dtype)
+        logits = logits[..., None].expand(*logits.shape, *tokens) if tokens else logits
+        labels = torch.arange(logits[:, 0].numel()).view_as(logits[:, 0]) % 2
+        labels[0] = options.get("ignore_index", 0)
+        weight = torch.arange(logits.shape[1], dtype=dtype) + 1 if "weight" in options else None
+        (2 * cross_entropy(logits, labels, **options | {"weight": weight})).mean().backward()
+
+    loop = Loop().guarded(line)
+    backward(network(), loop.draw())  # another model of the process may have any loss
+    with pytest.raises(UserError, match='reduction="none"') if couples_rows else nullcontext():
+        backward(loop.model, loop.draw())
+        loop.optimizer.step()
+    assert counted() == (not couples_rows)
 
 
 def test_weights_in_16_bits_are_refused_also_if_they_become_so_later(line):

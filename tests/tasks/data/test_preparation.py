@@ -419,3 +419,14 @@ def test_the_command_killed_again_and_again_ends_with_the_same_bytes(folder, num
         process.wait(timeout=60)
     subprocess.run([*command, "out"], env=environment, check=True, timeout=200)
     assert content() == content("straight")
+
+
+def test_a_folders_test_split_is_prepared_only_if_it_is_named(folder):
+    (folder / "set").mkdir()
+    for split in ("train", "test"):
+        (folder / "set" / f"{split}.jsonl").write_text(f'{{"text": "{split}"}}\n')
+    with pytest.raises(UserError, match=r"set/test.jsonl is named like held-out data.*name the files"):
+        run("set")
+    assert not Path("out").exists()
+    assert run("set/*.jsonl") == 0
+    assert read_manifest(Path("out")).num_tokens == len("train test ")

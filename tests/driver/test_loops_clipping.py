@@ -1,4 +1,4 @@
-"""Under a delay, a loop's ``clip_grad_norm_`` clips the workers' mean, as under DDP."""
+"""Where only the step exchanges gradients, a loop's ``clip_grad_norm_`` clips the workers' mean, as under DDP."""
 
 import pytest
 import torch
@@ -10,6 +10,7 @@ from torch.nn.utils import clip_grad_norm_
 import disttrain
 from disttrain.core.dtensors import gathered
 from tests.driver.loops import all_equal, slow_after
+from tests.integrations.fixed_sites import UNEQUAL, sharded, site_and_mesh
 from tests.optim.sharded_modules import mesh_of
 
 STEPS = 8
@@ -69,3 +70,27 @@ def test_the_mean_is_clipped_if_clipping_by_the_norm_comes_last(workers, how, is
     moved = everybody[0][everybody[0].any(1)]
     assert len(moved) >= STEPS - 1, "only the first delayed step has no mean"
     torch.testing.assert_close(moved, torch.tensor(expected).expand_as(moved), rtol=0.01, atol=0)
+
+
+def updates_of_unequal_hosts(world, strategy):
+    """The second host's loop ends a step early."""
+    host, mesh = site_and_mesh(UNEQUAL)
+    torch.manual_seed(0)
+    model = sharded(nn.Linear(2, 2, bias=False), mesh)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    exchange = disttrain.attach(model, optimizer, strategy, pace="equal")
+    before = gathered(model.weight.detach()).clone()
+    for _ in range(3 - host):
+        model(torch.tensor([[6.0, 0.0], [0.0, 8.0]])[host])[0].backward()
+        clip_grad_norm_(model.parameters(), 1.0 + host)
+        optimizer.step()
+        optimizer.zero_grad()
+    exchange.finish()
+    return (before - gathered(model.weight.detach()))[0]
+
+
+@pytest.mark.parametrize("strategy", slow_after(1, ["ddp_cast", "ddp"]))
+def test_unequal_hosts_clip_the_mean_by_the_least_bound(workers, strategy):
+    everybody = workers(3, updates_of_unequal_hosts, strategy)
+    assert all_equal(everybody)
+    torch.testing.assert_close(everybody[0], torch.tensor([2 * 0.6 + 1, 2 * 0.8]), rtol=0.01, atol=0)
