@@ -86,6 +86,19 @@ def test_counts_by_hand_give_the_mean_by_samples_and_resume_bitwise(pair):
     assert all(torch.equal(each["weights"], fast["weights"]) for each in (slow, fast_resumed, slow_resumed))
 
 
+@situation
+def in_long_rounds_of_co2(folder):
+    options = {"strategy": "co2", "keeps_progress": True, "fits_link": False, "period": 8, "pace": [4, 1]}
+    whole = plain(32, saves_at=10, **options)
+    return whole, plain(32, state=whole["state"], **options)
+
+
+def test_long_rounds_of_co2_let_a_worker_skip_steps_and_resume_bitwise(pair):
+    (fast, fast_resumed), (slow, slow_resumed) = outcome(pair, in_long_rounds_of_co2)
+    assert (fast["trained"], slow["trained"]) == (list(range(32)), [0, *range(1, 32, 4)]), "the delay grows after the first step"
+    assert all(torch.equal(each["weights"], fast["weights"]) for each in (slow, fast_resumed, slow_resumed))
+
+
 def slows_down_and_recovers(folder):
     whole = plain(176, lambda step: 6 if 16 <= step < 80 else 1, STEP_SECONDS, saves_at=60, pace="skip")
     record = json.loads(json.dumps(whole["summary"]["pace"]))
