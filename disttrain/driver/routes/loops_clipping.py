@@ -37,7 +37,8 @@ class LoopsClipping:
         self._parameters = parameters
         self._call: _ClippingCall | None = None
         if not _watching:
-            for name, wrapper in {"_get_total_norm": _norm, "_clip_grads_with_norm_": _clip}.items():
+            wrappers: dict[str, Callable[..., Any]] = {"_get_total_norm": _norm, "_clip_grads_with_norm_": _clip}
+            for name, wrapper in wrappers.items():
                 if not hasattr(clip_grad, name):
                     refuse_a_missing_name("clip_grad_norm_", name)
                 _wrappers.enter_context(wrapped(clip_grad, name, wrapper))

@@ -4,6 +4,8 @@ Workers report the times of their steps and exchanges as integers, on the lane o
 later, so nobody waits for them, and all make the same change in the same step. In a simulation, exchanges take no time.
 """
 
+from statistics import median_low
+
 import torch
 from torch import Tensor
 
@@ -36,20 +38,22 @@ def period_for(exchange: int, step: int, leeway: int = LEEWAY) -> int:
 class PeriodFitter:
     """Times this worker's steps and exchanges, and chooses periods of at least ``shortest`` steps.
 
-    Only the training loop's thread uses this class.
+    Only the training loop's thread uses this class. It fits the longest of the latest exchanges. ``in_fragments``, it fits their
+    median, because one slow exchange would lengthen the rounds of all fragments.
 
     Attributes:
         times: the microseconds of an exchange and of a step, by which the period was last changed.
     """
 
-    def __init__(self, lane: Lane, timer: StepTimer, shortest: int, cost_saving: CostSaving) -> None:
+    def __init__(self, lane: Lane, timer: StepTimer, shortest: int, cost_saving: CostSaving, in_fragments: bool = False) -> None:
         self._lane = lane
+        self._in_fragments = in_fragments
         self._reporter = Reporter(timer)
         self._shortest = shortest
         self._cost_saving = cost_saving
         # One slot, number 0, for the reports in flight. Its result is two integers: see _summary().
         self._reports = Pending([2], torch.zeros(1, 2, dtype=torch.int64, device=CPU), _summary)
-        self._exchange = 0  # the longest since the last report
+        self._exchanges: list[int] = []  # since the last report
         self.times = (0, 0)
         self._is_warm = False
 
@@ -60,7 +64,7 @@ class PeriodFitter:
     def note_exchange(self, seconds: float) -> None:
         """A process's first exchange does not count, because it compiles the compressor's loops."""
         if self._is_warm:
-            self._exchange = max(self._exchange, round(seconds * SECOND))
+            self._exchanges.append(round(seconds * SECOND))
         self._is_warm = True
 
     def next_period(self, steps: int, period: int, delay: int) -> int:
@@ -81,10 +85,11 @@ class PeriodFitter:
         """Starts to gather the workers' times: from the second round on, and after ``FIRST_ROUNDS`` more rarely."""
         is_due = steps <= FIRST_ROUNDS * period or steps % STEPS_BETWEEN_REPORTS < period
         if is_due and steps > period:
-            report = [self._exchange, self._reporter.take_report().step]
+            exchanges = self._exchanges or [0]
+            report = [median_low(exchanges) if self._in_fragments else max(exchanges), self._reporter.take_report().step]
             rows = torch.tensor([report] * len(self._lane.ids), device=CPU)
             self._reports.post(0, self._lane.start(self._lane.gather, rows))
-            self._exchange = 0
+            self._exchanges = []
 
     def _fitting(self, exchange: int, step: int, leeway: int) -> int:
         return max(self._shortest, period_for(exchange, step, leeway), self._cost_saving.period(step, 1, leeway))
@@ -119,7 +124,8 @@ class WithFittedPeriod(LocalUpdates):
         if self.fits_link:
             cost_saving = CostSaving.for_a_bucket(self.context.total_steps) if world.bills_requests else CostSaving()
             cost_saving = CostSaving(cost_saving.longest_period // len(self.fragments))
-            self._fitter = PeriodFitter(self.lane, self.context.step_timer, self.config.delay, cost_saving)
+            in_fragments = len(self.fragments) > 1
+            self._fitter = PeriodFitter(self.lane, self.context.step_timer, self.config.delay, cost_saving, in_fragments)
 
     def after_step(self) -> None:
         if self._fitter is not None:

@@ -26,7 +26,7 @@ def _overrides(owner: Any, base: type, name: str) -> bool:
 class Clipping:
     """Leaves a trainer's clipping by the norm to the driver, in the steps that need it, until ``training`` is closed.
 
-    The sites of an elastic run may have different bounds, and would then apply different steps. So each clips its own gradient.
+    The sites of an elastic run may have different bounds, so `driver/routes/loops_clipping.py` serves them as it does any loop.
     """
 
     def __init__(self, package: Any, trainer: Any, training: HostedTraining) -> None:

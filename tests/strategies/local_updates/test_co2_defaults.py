@@ -75,10 +75,12 @@ def test_a_simulation_keeps_the_shortest_rounds():
 # --- the period ------------------------------------------------------------------------------------------------------------
 
 
-def periods_over(exchanges, step=0.1, cost_saving=None):
+def periods_over(exchanges, step=0.1, cost_saving=None, in_fragments=False):
     """Returns the period after each round, whose exchange takes the given seconds."""
     now, world = [0.0], StackedWorld(2)
-    fitter = PeriodFitter(world.lane("deltas"), StepTimer(world.traffic, lambda: now[0]), 1, cost_saving or CostSaving())
+    fitter = PeriodFitter(
+        world.lane("deltas"), StepTimer(world.traffic, lambda: now[0]), 1, cost_saving or CostSaving(), in_fragments
+    )
     steps, periods = 0, [1]
     for seconds in exchanges:
         for _ in range(periods[-1]):
@@ -98,6 +100,13 @@ def test_rounds_soon_hide_the_exchange_and_follow_the_link(first, later):
 
 def test_a_slow_first_exchange_changes_nothing():
     assert set(periods_over([4.0] + [0.01] * 20)) == {1}
+
+
+def test_one_slow_exchange_does_not_lengthen_rounds_in_fragments():
+    exchanges = [0.05] * 24 + [2.0] + [0.05] * 24
+    assert max(periods_over(exchanges)) >= 28
+    assert set(periods_over(exchanges, in_fragments=True)) == {1}
+    assert periods_over([0.05] * 24 + [2.0] * 40, in_fragments=True)[-1] >= 28
 
 
 def test_a_little_noise_changes_nothing_and_a_bucket_gets_longer_rounds():
