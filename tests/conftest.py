@@ -94,7 +94,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Skips a test in which disttrain has refused to shard by an older torch, as under ``make test-oldest``."""
     report = yield
-    is_refused = report.failed and "sharding needs torch 2.13" in report.longreprtext + report.capstdout + report.capstderr
+    is_refused = report.failed and "or train without sharding" in report.longreprtext + report.capstdout + report.capstderr
     if is_refused and torch.__version__ < "2.13":
         report.outcome = "skipped"
         report.longrepr = (str(item.path), item.location[1] or 0, "disttrain shards only by torch 2.13 or newer")
