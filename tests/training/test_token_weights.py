@@ -110,9 +110,10 @@ def test_the_workers_of_an_elastic_run_share_a_batch(elastic, config):
 
 
 @pytest.mark.slow
-def test_under_rounds_each_group_has_a_batch_of_its_own(launched, config):
+@pytest.mark.parametrize("inner", ["ddp", "zero1", "fsdp"])
+def test_under_rounds_each_group_has_a_batch_of_its_own(launched, config, inner):
     rounds = ("strategy.name=local_sgd", "strategy.period=2")
-    launched(4, train, config, config.parent / "real", *rounds, "strategy.group_size=2")
+    launched(4, train, config, config.parent / "real", *rounds, "strategy.group_size=2", f"strategy.inner={inner}")
     simulated(config, "rows", 4, *rounds, "strategy.group_size=2")
     simulated(config, "two", 2, *rounds)
     torch.testing.assert_close(

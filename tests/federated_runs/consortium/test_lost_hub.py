@@ -105,7 +105,7 @@ def test_the_order_in_which_sites_come_back_to_an_open_round_changes_no_bit(stud
 
 @slow
 def test_a_revocation_outlives_a_backup_and_nobody_waits_for_that_site(study):
-    owner, east, north, south = begin(study, "federated.rounds=8", faults=[study.hold(4)])
+    owner, east, north, south = begin(study, "federated.rounds=8", "federated.min_sites=2", faults=[study.hold(4)])
     reach(study, 3)
     backup = study.back_up()
     study.revoke("north")
@@ -121,7 +121,7 @@ def test_a_revocation_outlives_a_backup_and_nobody_waits_for_that_site(study):
 
 @slow
 def test_in_a_new_log_too_the_reply_of_a_revoked_site_does_not_count(study):
-    owner = study.own("federated.rounds=4")
+    owner = study.own("federated.rounds=4", "federated.min_sites=2")
     east, north = study.join("east"), study.join("north")
     south = study.join("south", faults=[study.hold(2), study.hold(3, "later")])
     reach(study, 1)
