@@ -72,6 +72,22 @@ def test_the_mean_is_clipped_if_clipping_by_the_norm_comes_last(workers, how, is
     torch.testing.assert_close(moved, torch.tensor(expected).expand_as(moved), rtol=0.01, atol=0)
 
 
+def bound_of_a_hybrid_shard(world):
+    model = sharded(nn.Linear(2, 2), mesh_of(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    exchange = disttrain.attach(model, optimizer, "ddp_cast")
+    model(torch.ones(2)).sum().backward()
+    clip_grad_norm_(model.parameters(), 0.1)
+    optimizer.step()
+    bound = exchange.attached.route.loops_bound
+    exchange.finish()
+    return bound
+
+
+def test_where_backward_has_averaged_the_loops_clipping_is_left_alone(workers):
+    assert workers(2, bound_of_a_hybrid_shard) == [torch.inf] * 2
+
+
 def updates_of_unequal_hosts(world, strategy):
     """The second host's loop ends a step early."""
     host, mesh = site_and_mesh(UNEQUAL)

@@ -54,6 +54,7 @@ class StepRoute(GradientRoute):
     def __init__(self, strategy: Strategy, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
         self._strategy = strategy
         self._trained = parameters
+        self._loop: TrainingLoop | None = None
         self._clipping: LoopsClipping | None = None
         self._bounds: Lane | None = None  # on which fixed workers agree on the bound of their loops' clipping
         self._bound = math.inf
@@ -62,6 +63,8 @@ class StepRoute(GradientRoute):
         self._loop = loop
         strategy = self._strategy
         world = strategy.world
+        if not self.waits_for_the_step:  # a subclass sends in backward, so the loop clips the mean itself
+            return
         if world.elastic or (world.size > 1 and not strategy.context.knows_the_loop):
             self._clipping = LoopsClipping(
                 lambda: [p for group in loop.optimizer.param_groups for p in group["params"]], loop.weights.undo

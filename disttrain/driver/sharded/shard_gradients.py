@@ -69,6 +69,7 @@ class ShardsInTheStep(StepRoute):
         return self._norm_of_the_means()
 
     def _norm_of_the_means(self) -> Tensor:
+        assert self._loop is not None
         return self._loop.weights.norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
 
     def _prove(self) -> None:
