@@ -16,7 +16,6 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from disttrain import __version__
-from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.hub_requests import START_HEADER
 from disttrain.hub.store.joining import JoinLine, OwnHub, new_line, open_store
@@ -147,9 +146,9 @@ def test_its_worker_cannot_share_a_run_with_todays_and_is_told_the_cure(release,
     assert version_in(old_code, tmp_path) != __version__, "raise disttrain.__version__ when a release is recorded"
     line = new_line(hub.address)
     versions = folder_of(release) / "versions.json"
-    if versions.exists() and json.loads(versions.read_text())["formats"]["protocol"] == PROTOCOL:  # only the sites can tell
+    if versions.exists() and json.loads(versions.read_text())["formats"]["protocol"] >= 8:  # the hub lets these sites in
         roles = ((ROOT, "first"), (old_code, "later"))
-        with pytest.raises(AssertionError, match="Install the same version on every host"):
+        with pytest.raises(AssertionError, match=r"[Ii]nstall the same version (of disttrain on all hosts|on every host)"):
             run_together(tmp_path, *((code, [str(SITE), "attach", line.text(), "200", role]) for code, role in roles))
         assert {0, 1} not in contributors(line)
     else:

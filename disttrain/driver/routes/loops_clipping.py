@@ -10,6 +10,7 @@ Scripts import ``clip_grad_norm_`` by name, so we wrap the two functions that it
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -50,8 +51,12 @@ class LoopsClipping:
         if not _watching:
             _wrappers.close()
 
-    def note(self, call: _ClippingCall) -> None:
-        if call.versions == _versions_of(self._parameters()):  # otherwise it is of another model, or of a part
+    def note(self, call: _ClippingCall, clipped: set[int]) -> None:
+        """Keeps a call that has clipped all our gradients. ``clipped`` has the ids of its parameters."""
+        parameters = self._parameters()
+        if clipped.isdisjoint(map(id, parameters)):
+            return  # another model's loop may be in another thread, and torch crashes if two use a ``.grad`` at once
+        if call.versions == _versions_of(parameters):
             self._call = call
 
     def take_back(self) -> float:
@@ -70,7 +75,7 @@ class LoopsClipping:
 
 _watching = WeakSet[LoopsClipping]()  # a GAN has two
 _wrappers = ExitStack()
-_is_euclidean = [False]  # of the last norm
+_is_euclidean = ContextVar("is_euclidean", default=False)  # of this thread's last norm
 
 
 def _versions_of(parameters: Iterable[Tensor]) -> dict[int, int]:
@@ -79,13 +84,15 @@ def _versions_of(parameters: Iterable[Tensor]) -> dict[int, int]:
 
 
 def _norm(norm: Callable[..., Tensor], tensors: Any, norm_type: float = 2.0, *args: Any, **kwargs: Any) -> Tensor:
-    _is_euclidean[0] = float(norm_type) == 2
+    if not torch.compiler.is_compiling():
+        _is_euclidean.set(float(norm_type) == 2)
     return norm(tensors, norm_type, *args, **kwargs)
 
 
 def _clip(clip: Callable[..., None], parameters: Sequence[Tensor], bound: float, norm: Tensor, *args: Any, **kwargs: Any) -> None:
     clip(parameters, bound, norm, *args, **kwargs)
-    if _is_euclidean[0] and not torch.compiler.is_compiling():
+    if not torch.compiler.is_compiling() and _is_euclidean.get():
         call = _ClippingCall(float(bound), norm, _versions_of(parameters))
+        clipped = set(map(id, parameters))
         for each in _watching:
-            each.note(call)
+            each.note(call, clipped)

@@ -177,8 +177,9 @@ class PiggybackedStatus(StatusExchange):
         if self._tokens and not self._world.is_private:
             self._tokens_under_way[tick] = self._tokens
         self._steps = self._tokens = 0
-        without_metrics = Progress(steps=progress.steps, wish=progress.wish, lag=progress.lag, rates=progress.rates)
-        return progress if self.sends_metrics else without_metrics
+        if self.sends_metrics:
+            return progress
+        return Progress(steps=progress.steps, wish=self.wish, lag=progress.lag, rates=self.rates, clip_norm=self.clip_norm)
 
     def _take_effort(self, step: int) -> Effort | None:
         """Returns this worker's effort if one is due.

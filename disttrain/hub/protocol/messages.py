@@ -35,9 +35,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, FiniteFloat, 
 
 from disttrain.hub.store.base import Refused
 
-PROTOCOL = 8
+PROTOCOL = 9
 """The version of these messages and of their rules."""
-READABLE = (2, 3, 4, 5, 6, 7, PROTOCOL)
+READABLE = (2, 3, 4, 5, 6, 7, 8, PROTOCOL)
 """Earlier versions lack only fields that have defaults. Their runs can be read, but their workers could not read ours."""
 NAME = r"[\p{L}\p{N}_][\p{L}\p{M}\p{N}_.@-]{0,63}"
 """The form of a site's name: letters, marks and digits of any alphabet. Only pydantic reads this syntax, and ``re`` does not."""

@@ -9,6 +9,8 @@ from disttrain.hub.protocol.messages import Contribution, PrivateMetrics, Progre
 
 PUBLIC = {"lag", "anchor", "fragment", "is_long", "has_changed"}
 """The fields of a site's progress that all need. They describe the timetable and the common model."""
+OF_THE_STEP = ("rates", "clip_norm")
+"""The fields with which all make a step. They take each from the first site that has sent it, so only that one is shown."""
 NOT_SOUND = "not sound"
 PADDED_BYTES = 1024
 """A box has a multiple of this length, which hides the number of digits in its metrics."""
@@ -16,9 +18,10 @@ PADDED_BYTES = 1024
 
 def public(record: Record, keeps_inline: bool = False) -> Record:
     """Returns the record as all sites may see it."""
+    first = {name: next((each for each in record.contributions if getattr(each.progress, name)), None) for name in OF_THE_STEP}
 
     def bare(part: Contribution) -> Contribution:
-        progress = Progress(**part.progress.model_dump(include=PUBLIC))
+        progress = Progress(**part.progress.model_dump(include=PUBLIC | {name for name in OF_THE_STEP if first[name] is part}))
         return part.model_copy(update={"progress": progress, "order": None, "inline": part.inline if keeps_inline else b""})
 
     changes = {

@@ -168,6 +168,16 @@ def test_a_site_sends_nothing_but_its_noisy_updates_and_learns_with_a_site_witho
     assert not study.owner.list("aside/")
 
 
+def test_a_bound_for_the_noisy_gradient_reaches_the_mean(line, coordinator):
+    loop = Loop()
+    loop.optimizer.attach_step_hook(lambda _: torch.nn.utils.clip_grad_norm_(loop.module.parameters(), 0.01))
+    exchange = loop.attach(join=line, strategy="compressed", compressor={"name": "identity"})
+    before = loop.weights
+    loop.step()
+    assert float((loop.weights - before).norm()) == pytest.approx(0.1 * 0.01, rel=0.01)
+    exchange.finish()
+
+
 def test_a_site_stops_at_its_budget_and_a_restart_gives_nothing_back(line, coordinator, caplog):
     loop = Loop(epsilon=2.2)
     exchange = loop.attach(join=line, period=8)

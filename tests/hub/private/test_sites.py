@@ -24,7 +24,7 @@ from disttrain.recording.status.watch import fetch_view
 from disttrain.worlds.packing import unpack
 from tests.hub.private.sites import FEDAVG, NAMES, coordinator as coordinator, enter, enter_all, started, three, train
 from tests.integrations.broken_sites import LEARNED, STRATEGIES, noise
-from tests.integrations.sites import STEPS, Site, adamw, network
+from tests.integrations.sites import STEPS, Site, adamw, loss_of, network
 from tests.sockets import listening_ports
 from tests.waiting import wait_until
 
@@ -99,6 +99,25 @@ def test_strategies_get_by_with_means_although_a_site_goes_wrong(study, coordina
     for record in records(study.owner):
         assert record.author is None
         assert all(record.mean and not each.inline for each in record.contributions if each.progress.fragment is not None)
+
+
+@three
+def test_sites_that_average_gradients_step_with_one_sites_settings_and_see_no_others(study, coordinator, monkeypatch, caplog):
+    def make_step(site):
+        site.optimizer.param_groups[0]["lr"] = 1e-2 / (1 + site.world.rank)
+        loss_of(site.model, torch.randn(32, 16)).backward()
+        torch.nn.utils.clip_grad_norm_(site.model.parameters(), 0.5 * (1 + site.world.rank))
+        site.optimizer.step()
+        site.optimizer.zero_grad()
+
+    monkeypatch.setattr(Site, "make_step", make_step)
+    assert_one_good_model(train(enter_all(study, {"strategy": "compressed"})))
+    coordinator.result(30)
+    assert "replaced by it" not in caplog.text
+    shown = [[each.progress for each in record.contributions] for record in records(study.owner) if record.mean]
+    assert {tuple((each.rates is not None, each.clip_norm) for each in parts) for parts in shown} == {
+        ((True, 0.5), (False, None), (False, None))
+    }
 
 
 def test_a_revoked_site_is_out_and_a_newcomer_gets_only_the_common_state(study, coordinator, monkeypatch):
