@@ -29,6 +29,7 @@ ALLOWED = {
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero
     "compression/row_column/start_check.py tolist": 1,  # when a run starts
+    "compression/exact/backends.py cpu": 1,  # when a run starts
     "compression/sparse.py nonzero": 1,  # only for rand_k of long vectors
     "tasks/objectives/logits.py nonzero": 1,  # once a pass, with a large vocabulary: it saves the logits of unscored tokens
     "optim/owned_state.py cpu": 1,  # with optimizer.sharding, for a Trainer's checkpoint or after a drift

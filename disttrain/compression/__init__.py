@@ -6,7 +6,7 @@ Then read `compressed_mean.py`: it combines a compressor with a rule of `error_f
 `held_errors.py` and `unused.py` leave frozen and unused weights alone, and `server_errors.py` serves checkpoints.
 `grouped_mean.py` lets a host send once: each process sends its part (`by_parts.py`) of a few large matrices (`stacks.py`).
 Among fixed workers, ``row_column`` sends gradients in `tiles/`. `moving_states.py` brings other checkpoints' states there.
-`contract.py` tries a user's compressor when a run starts.
+`contract.py` tries a user's compressor when a run starts. `exact/` is a lossless code for the change of weights.
 """
 
 from disttrain.compression.base import (

@@ -7,12 +7,11 @@ Tensors arrive as addresses, and 0 stands for one that is absent. Vectors have a
 `scattered.py`, the address is that of a list of the tensors' addresses. No address needs more alignment than its dtype's.
 """
 
-import inspect
-
 import triton
 import triton.language as tl
 
 from disttrain.compression.row_column import geometry, row_blocks, scattered
+from disttrain.compression.triton_basics import kernel, pointer
 
 BLOCK_ROWS = tl.constexpr(min(geometry.TILE_HEIGHTS))
 STATUS_BYTES = tl.constexpr(geometry.TILES_STATUS_BYTES)
@@ -25,14 +24,7 @@ COLUMN_BIAS = tl.constexpr(row_blocks.COLUMN_BIAS)
 BFLOAT16_NAN = tl.constexpr(0x7FC0)
 
 
-def _kernel(function):
-    """Compiles for the constants alone. Triton would also compile for lengths of 1 and multiples of 16, which nobody checked."""
-    parameters = inspect.signature(function).parameters
-    integers = [name for name, parameter in parameters.items() if isinstance(parameter.annotation, tl.dtype)]
-    return triton.jit(function, do_not_specialize=integers)
-
-
-@_kernel
+@kernel
 def encode(
     g: tl.int64,
     g_stride: tl.int64,
@@ -59,7 +51,7 @@ def encode(
     """Compresses a tile in two passes. If it is not finite, it clears its vector's status bytes, which begin as "finite"."""
     vector = (tl.program_id(0) // num_tiles).to(tl.int64)
     tile = (tl.program_id(0) % num_tiles).to(tl.int64)
-    status = _pointer(payloads + vector * payloads_stride, tl.uint8)
+    status = pointer(payloads + vector * payloads_stride, tl.uint8)
     row_block = status + _row_block_offset(tile, height, WIDTH, BITS)
     columns = _columns(8, WIDTH)
     block = tl.arange(0, BLOCK_ROWS)[None, :, None]
@@ -96,12 +88,12 @@ def encode(
             tl.debug_barrier()  # the new states may overwrite what another thread has yet to read
             if error != 0:
                 rest = x - sent + kept_beyond * old_error
-                tl.store(_pointer(new_error + vector * new_error_stride, tl.float32) + entries, rest)
+                tl.store(pointer(new_error + vector * new_error_stride, tl.float32) + entries, rest)
             if estimate != 0:
-                tl.store(_pointer(new_estimate + vector * new_estimate_stride, tl.float32) + entries, old_estimate + sent)
+                tl.store(pointer(new_estimate + vector * new_estimate_stride, tl.float32) + entries, old_estimate + sent)
 
 
-@_kernel
+@kernel
 def decode(
     out: tl.int64,
     out_stride: tl.int64,
@@ -128,7 +120,7 @@ def decode(
     sums = tl.full((8, BLOCK_ROWS, WIDTH // 8), 0, tl.float32)
     if clears == 0:
         sums = _load(starts, columns, DTYPE)
-    status = _pointer(payloads + vector * payloads_stride, tl.uint8)
+    status = pointer(payloads + vector * payloads_stride, tl.uint8)
     offset = _row_block_offset((first // height).to(tl.int64), height, WIDTH, BITS)
     for _ in range(num_senders):
         row_block = status + offset
@@ -140,7 +132,7 @@ def decode(
     _store(starts, columns, sums, DTYPE)
 
 
-@_kernel
+@kernel
 def copy(
     source: tl.int64,
     source_table: tl.int64,
@@ -166,10 +158,10 @@ def _proposal(x, error, estimate, entries, fed_back):
     old_error = tl.full(x.shape, 0, tl.float32)
     old_estimate = old_error
     if estimate != 0:
-        old_estimate = tl.load(_pointer(estimate, tl.float32) + entries)
+        old_estimate = tl.load(pointer(estimate, tl.float32) + entries)
         x -= old_estimate
     if error != 0:
-        old_error = tl.load(_pointer(error, tl.float32) + entries)
+        old_error = tl.load(pointer(error, tl.float32) + entries)
         x += fed_back * old_error
     return x, old_error, old_estimate
 
@@ -274,11 +266,6 @@ def _unpacked(packed, WIDTH: tl.constexpr, BITS: tl.constexpr):
 
 
 @triton.jit
-def _pointer(address, DTYPE: tl.constexpr):
-    return address.to(tl.int64).to(tl.pointer_type(DTYPE))
-
-
-@triton.jit
 def _columns(EIGHTHS: tl.constexpr, WIDTH: tl.constexpr):
     return tl.arange(0, EIGHTHS)[:, None, None] * (WIDTH // 8) + tl.arange(0, WIDTH // 8)[None, None, :]
 
@@ -288,8 +275,8 @@ def _row_starts(address, stride, table, vector, num_rows, rows, WIDTH: tl.conste
     """Returns the addresses of some ``rows`` of a vector that has ``num_rows``. A row of padding has the address 0."""
     row_bytes: tl.constexpr = WIDTH * (4 if DTYPE == "float32" else 2)
     has_table = tl.broadcast_to(table, rows.shape) != 0
-    entries = tl.load(_pointer(table, tl.int32) + vector * num_rows + rows, mask=has_table, other=NO_ROW)
-    tensors = tl.load(_pointer(address, tl.int64) + (entries >> ROW_BITS), mask=entries != NO_ROW, other=0)
+    entries = tl.load(pointer(table, tl.int32) + vector * num_rows + rows, mask=has_table, other=NO_ROW)
+    tensors = tl.load(pointer(address, tl.int64) + (entries >> ROW_BITS), mask=entries != NO_ROW, other=0)
     in_table = tl.where(entries != NO_ROW, tensors + (entries & ROW_MASK).to(tl.int64) * row_bytes, 0)
     return tl.where(has_table, in_table, address + vector * stride + rows * row_bytes)
 
@@ -297,12 +284,12 @@ def _row_starts(address, stride, table, vector, num_rows, rows, WIDTH: tl.conste
 @triton.jit
 def _load(starts, columns, DTYPE: tl.constexpr):
     if DTYPE == "bfloat16":
-        halves = tl.load(_pointer(starts, tl.int16) + columns, mask=starts != 0, other=0)
+        halves = tl.load(pointer(starts, tl.int16) + columns, mask=starts != 0, other=0)
         x = (halves.to(tl.int32) << 16).to(tl.float32, bitcast=True)
     elif DTYPE == "float16":
-        x = tl.load(_pointer(starts, tl.float16) + columns, mask=starts != 0, other=0).to(tl.float32)
+        x = tl.load(pointer(starts, tl.float16) + columns, mask=starts != 0, other=0).to(tl.float32)
     else:
-        x = tl.load(_pointer(starts, tl.float32) + columns, mask=starts != 0, other=0)
+        x = tl.load(pointer(starts, tl.float32) + columns, mask=starts != 0, other=0)
     return x
 
 
@@ -312,8 +299,8 @@ def _store(starts, columns, x, DTYPE: tl.constexpr):
         words = x.to(tl.int32, bitcast=True)
         nearest_even = (words + 0x7FFF + ((words >> 16) & 1)) >> 16
         halves = tl.where(x == x, nearest_even, BFLOAT16_NAN).to(tl.int16)
-        tl.store(_pointer(starts, tl.int16) + columns, halves, mask=starts != 0)
+        tl.store(pointer(starts, tl.int16) + columns, halves, mask=starts != 0)
     elif DTYPE == "float16":
-        tl.store(_pointer(starts, tl.float16) + columns, x.to(tl.float16), mask=starts != 0)
+        tl.store(pointer(starts, tl.float16) + columns, x.to(tl.float16), mask=starts != 0)
     else:
-        tl.store(_pointer(starts, tl.float32) + columns, x, mask=starts != 0)
+        tl.store(pointer(starts, tl.float32) + columns, x, mask=starts != 0)

@@ -14,13 +14,16 @@ import triton
 from triton.backends.compiler import GPUTarget
 
 from disttrain.compression.base import Recurrence
+from disttrain.compression.exact import code, launches as exact_launches
 from disttrain.compression.row_column import launches
 from disttrain.compression.row_column.geometry import TILE_WIDTHS, Geometry
 from disttrain.compression.row_column.scattered import ScatteredRows
+from tests.compression.changes import coded_by
 from tests.compression.fused import gpu_for_kernels
 
 TARGETS = {"sm_75": ("cuda", 75, 32), "sm_80": ("cuda", 80, 32), "sm_90": ("cuda", 90, 32), "gfx942": ("hip", "gfx942", 64)}
 DTYPES = {1: torch.float32, 2: torch.float16, 3: torch.bfloat16, 4: torch.float32}
+EXACT_DTYPES = dict(zip(TARGETS, [torch.uint8, torch.bfloat16, torch.float32, torch.bfloat16], strict=True))
 
 
 def launch_all(geometry, dtype, senders):
@@ -31,6 +34,13 @@ def launch_all(geometry, dtype, senders):
     payloads = launches.encode_rows(rows, geometry)
     launches.decode_rows_(rows, payloads.expand(1, senders, -1), geometry)
     launches.copy_rows(rows, g.float(), to_tiles=False)
+
+
+def launch_the_exact_code(dtype, length):
+    rows = torch.zeros(2, length, dtype=dtype, device="cuda")
+    with coded_by(exact_launches):
+        message = code.encode(*rows, code.measure(*rows).table, size=length + 2)
+        code.decode_(rows, message, [0, len(message)])
 
 
 def main(name):
@@ -44,7 +54,8 @@ def main(name):
     def only_compile(function, **arguments):
         kernel = run(function, **(arguments | {"warmup": True}))
         assert kernel.asm.get("cubin") or kernel.asm["hsaco"]
-        compiled[kernel.hash] = kernel.name, kernel.asm.get("ptx") or kernel.asm["amdgcn"]
+        package = function.fn.__module__.split(".")[-2]
+        compiled[kernel.hash] = f"{package}.{kernel.name}", kernel.asm.get("ptx") or kernel.asm["amdgcn"]
 
     triton.JITFunction.run = only_compile
     with gpu_for_kernels():
@@ -52,6 +63,8 @@ def main(name):
             width = TILE_WIDTHS[(bits + list(TARGETS).index(name)) % len(TILE_WIDTHS)]
             launch_all(Geometry.of_tiles(1, 8, width, bits), dtype, senders=1)
             launch_all(Geometry.of_tiles(16, 32, width, bits), dtype, senders=16)
+        for length in (1, 16):
+            launch_the_exact_code(EXACT_DTYPES[name], length)
     print(json.dumps(list(compiled.values())))
 
 

@@ -24,10 +24,11 @@ def test_the_kernels_compile_once_for_all_sizes_and_addresses(target, tmp_path):
     )
     assert done.returncode == 0, done.stderr
     kernels = json.loads(done.stdout)
-    assert Counter(name for name, _ in kernels) == {"encode": 4, "decode": 4, "copy": 4}
+    for_gradients = {f"row_column.{name}": 4 for name in ("encode", "decode", "copy")}
+    assert Counter(name for name, _ in kernels) == for_gradients | {"exact.measure": 1, "exact.encode": 1, "exact.decode": 1}
     for name, text in kernels:
         assert target in text
         assert not re.findall(r"[._]f64|__nv_pow|ocml_pow", text)
-        if name == "decode":
+        if name == "row_column.decode":
             assert re.search(r"mul\.rn\.f32|mul_f32", text)
             assert not re.findall(INEXACT, text)

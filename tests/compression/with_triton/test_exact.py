@@ -1,0 +1,50 @@
+"""Triton's kernels of the exact code give plain torch's bytes, in one launch each."""
+
+from unittest.mock import patch
+
+import pytest
+import torch
+from hypothesis import given, settings, strategies as st
+
+from disttrain.compression.exact import backends, code, launches
+from disttrain.compression.exact.layout import BLOCK, format_of
+from tests.compression import changes
+from tests.compression.fused import gpu_for_kernels
+from tests.fake_cuda import CUDA
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.uint8])
+def test_the_kernels_pass_their_check(gpu, dtype, caplog):
+    backends._checked.cache_clear()
+    assert backends.backend_for(torch.empty(1, device=CUDA), format_of(dtype)) is launches
+    assert not caplog.messages
+
+
+@settings(max_examples=25)
+@given(changes.changes())
+def test_any_change_is_restored_with_torchs_bytes(change):
+    with gpu_for_kernels():
+        changes.assert_restores_with_torchs_bytes(launches, *change, device=CUDA)
+
+
+@settings(max_examples=25)
+@given(changes.changes(), st.data())
+def test_a_damaged_message_is_noticed_and_not_read_beyond_its_end(change, data):
+    with gpu_for_kernels():
+        changes.assert_notices_damage(launches, *change, data)
+
+
+def test_weights_that_change_after_their_measurement_stay_in_the_message(gpu):
+    changes.assert_stays_in_a_stale_measurement(launches)
+
+
+def test_the_rows_of_all_hosts_take_one_launch_and_no_wait(gpu):
+    old, new = changes.a_step(BLOCK + 9, 2e-5)
+    message = changes.message_for(old, new)
+    rows, messages = old.repeat(8, 1).to(CUDA), message.repeat(8).to(CUDA)
+    gpu.waits.clear()
+    with changes.coded_by(launches), patch.object(launches, "run", wraps=launches.run) as run:
+        have_failed = code.decode_(rows, messages, [len(message)] * 8)
+    assert (run.call_count, gpu.waits) == (1, [])
+    assert not have_failed.any()
+    assert changes.are_equal(rows.flatten(), new.repeat(8))
