@@ -496,11 +496,16 @@ class Stepping:
 
     def _close_step(self) -> None:
         """Runs the strategy's ``after_step``. Now and then, it also checks that replicas are still equal."""
-        if self._buffer_rounds is not None:
-            self._buffer_rounds.after_step(self.earlier_steps + self.counts.steps, self._wrapper.shares_buffers)
-        self.weights.after_step(self.counts.steps, self._advance_strategy)
-        if not self.is_in_join:
-            self.weights.undo_drift_if_due(self.counts.steps)
+        step = self.counts.steps
+        buffers = self._buffer_rounds
+        if buffers is not None:
+            buffers.after_step(self.earlier_steps + step, self._wrapper.shares_buffers, self.route.before_waiting)
+        self.weights.after_step(step, self._advance_strategy)
+        if not self.is_in_join and self.weights.checks_drift_in(step):
+            self.route.before_waiting()
+            self.weights.check_drift(step)
+        if self.weights.checks_drift_in(step + 1) or (buffers is not None and buffers.may_wait_in(self.earlier_steps + step + 1)):
+            self.route.expect_waiting()
 
     def _advance_strategy(self) -> None:
         """Calls the strategy's ``after_step``. An elastic run overrides this, to put that off while a round is late."""

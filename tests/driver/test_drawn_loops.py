@@ -6,6 +6,7 @@ Under a delay, a loop keeps its meaning, or is refused for a reason that it has 
 import copy
 from contextlib import nullcontext
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -327,6 +328,16 @@ def delayed(world, loop, strategy):
     return trained(loop, strategy, is_delayed=True)
 
 
+def delayed_and_compared_in_step_7(world, loop):
+    with patch("disttrain.worlds.drift.STEPS_BETWEEN", 7):
+        return delayed(world, loop, "ddp_cast")
+
+
+def test_a_worker_that_leaves_out_the_step_in_which_replicas_are_compared_is_named(workers):
+    with pytest.raises(WorkerFailed, match="worker 1 has gone on to a collective of the loop"):
+        workers(2, delayed_and_compared_in_step_7, Loop(spikes=(6,)), timeout=30)
+
+
 @DRAWING
 @given(loop=loops)
 @example(loop=EVERYTHING)
@@ -335,6 +346,8 @@ def delayed(world, loop, strategy):
 @example(loop=Loop(spikes=(1,)))
 @example(loop=Loop(spikes=(6, 7), sets_to_none=False))
 @example(loop=Loop(spikes=(STEPS - 1,)))
+@example(loop=Loop(spikes=(6,), codebook="in place"))
+@example(loop=Loop(spikes=(6,), codebook="in place", agrees_on_the_norm=True, clips="norm"))
 @example(loop=Loop(has_two_optimizers=True, alternates=True))
 @example(loop=Loop(writes_in_forward="later"))
 def test_the_delay_keeps_a_loops_meaning_or_refuses_it(workers, loop):

@@ -10,7 +10,7 @@ the background and rarely, whether any of them has seen a change. Buffers are th
 """
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -88,7 +88,7 @@ class BufferRounds:
         self._answers: InFlight | None = None
 
     @torch.no_grad()
-    def after_step(self, step: int, are_broadcast: bool) -> None:
+    def after_step(self, step: int, are_broadcast: bool, before_waiting: Callable[[], None] = lambda: None) -> None:
         """Runs before the strategy's ``after_step``, so that no buffer queues behind the round's weights.
 
         ``are_broadcast`` says that DDP keeps the buffers equal for now, as during a warm-up.
@@ -97,11 +97,16 @@ class BufferRounds:
         # Only in such a step does a worker whose loop has ended take part. A strategy with fragments has several in a round.
         if not are_broadcast and self._strategy.exchange_due and step - self._last_round >= period:
             self._last_round = step
-            is_wanted = self._has_any_changed(asked_by=step - period + 1) or step <= self._merges_until
-            if is_wanted and self._merge():
-                self._merges_until = step + max(RARELY, 2 * period)
+            if self._has_any_changed(asked_by=step - period + 1) or step <= self._merges_until:
+                before_waiting()
+                if self._merge():
+                    self._merges_until = step + max(RARELY, 2 * period)
         if is_rarely_due(step) and self._question is None and step >= self._merges_until:
             self._ask(step)
+
+    def may_wait_in(self, step: int) -> bool:
+        """Returns whether the next ``step`` may end with a merge. All workers get the same answer."""
+        return self._question is not None or step <= self._merges_until
 
     def _ask(self, step: int) -> None:
         own = self._buffers.changes().any(1).tolist()

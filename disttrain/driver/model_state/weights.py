@@ -138,8 +138,11 @@ class ModelWeights:
         """Calls ``advance``, in which the strategy may change its vector."""
         advance()
 
-    def undo_drift_if_due(self, step: int) -> None:
-        """Checks now and then that replicas are still equal."""
+    def checks_drift_in(self, step: int) -> bool:
+        return False
+
+    def check_drift(self, step: int) -> None:
+        """Checks that replicas are still equal, and waits for all workers."""
 
     def renew_copies(self) -> None:
         """Gives the optimizer's copies of the weights the present values."""

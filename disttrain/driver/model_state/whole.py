@@ -175,9 +175,10 @@ class WholeWeights(ModelWeights):
             self.undo_conversions()
         advance()
 
-    def undo_drift_if_due(self, step: int) -> None:
-        if not self._may_drift or step % self._drift.steps_between:
-            return
+    def checks_drift_in(self, step: int) -> bool:
+        return self._may_drift and step % self._drift.steps_between == 0
+
+    def check_drift(self, step: int) -> None:
         state = replicated_state(self.optimizer, self.parameters.values())
         # The strategy's own state that is equal on all workers is included, except under a delay, where a job is changing it.
         shared = () if delays_gradients(self.strategy) else self.strategy.shared.values()

@@ -105,6 +105,12 @@ class GradientRoute:
     def take_back(self) -> None:
         """Undoes what the route has done to the weights for a pass, in case no step has followed."""
 
+    def expect_waiting(self) -> None:
+        """Runs after a step, if the driver may wait for all workers at the end of the next."""
+
+    def before_waiting(self) -> None:
+        """Runs before the driver waits for all workers at the end of a step."""
+
     def before_the_end(self) -> None:
         """Runs after the loop's last step."""
 

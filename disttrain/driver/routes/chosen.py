@@ -106,6 +106,12 @@ class ChosenRoute(GradientRoute):
     def before_the_end(self) -> None:
         self._present.before_the_end()
 
+    def expect_waiting(self) -> None:
+        self._present.expect_waiting()
+
+    def before_waiting(self) -> None:
+        self._present.before_waiting()
+
     def before_saving(self) -> None:
         self._present.before_saving()
 

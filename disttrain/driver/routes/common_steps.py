@@ -7,6 +7,7 @@ comparison adds no waiting. A step also tells the bound of the loop's clipping, 
 
 The first steps of a run are not delayed: each waits for its own mean. A worker that has left such a step out may meanwhile wait
 in one of the script's own collectives, and send no further move. So during these steps, those collectives count as moves too.
+The same holds for a step that may end with a merge of buffers, or with a comparison of the replicas.
 """
 
 import math
@@ -82,7 +83,7 @@ class CommonSteps:
         self._thread = threading.current_thread()
         self._watching = undo.enter_context(ExitStack())
         self._watches_collectives = False
-        self._watch_collectives(True)
+        self.watch_collectives(True)
         after_each_gradient(parameters, self._after_gradient, undo)
 
     def before_step(self, steps: int, waits_for_its_mean: bool, bound: float) -> None:
@@ -91,20 +92,20 @@ class CommonSteps:
         self._first_gradient = None
         self._mode_of_steps = self._module.training
         self._send(LoopMove.STEP, bound)
-        self._compare(leave_unread=0 if waits_for_its_mean else 1)
-        self._watch_collectives(waits_for_its_mean)
+        self.compare(leave_unread=0 if waits_for_its_mean else 1)
+        self.watch_collectives(waits_for_its_mean)
 
     def before_saving(self) -> None:
         """Compares the last step too. Saving waits for its mean, which never comes if another worker has left that step out."""
         if self._first_gradient is not None:
             self._send(LoopMove.SAVE)
-        self._compare(leave_unread=0)
+        self.compare(leave_unread=0)
 
     def before_the_end(self) -> None:
         self._send(LoopMove.END)
-        self._compare(leave_unread=0)
+        self.compare(leave_unread=0)
 
-    def _watch_collectives(self, watches: bool) -> None:
+    def watch_collectives(self, watches: bool) -> None:
         """Starts or stops watching. It starts again when the loop trains more parameters, as steps then wait for their means."""
         if watches and not self._watches_collectives:
             self._watching.enter_context(watching(self._before_collective))
@@ -134,7 +135,7 @@ class CommonSteps:
         message = torch.tensor([[move, bound]], dtype=torch.float32, device="cpu")
         self._unread.append(self._lane.start(self._lane.gather, message))
 
-    def _compare(self, leave_unread: int) -> None:
+    def compare(self, leave_unread: int) -> None:
         """Waits for all gathers but the newest ``leave_unread``, and raises a UserError if the workers' moves differ in one."""
         while len(self._unread) > leave_unread:
             codes, bounds = self._unread.popleft().take()[0].T.tolist()

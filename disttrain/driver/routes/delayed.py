@@ -88,6 +88,14 @@ class DelayedRoute(GradientRoute):
     def take_back(self) -> None:
         self._trials.take_back()
 
+    def expect_waiting(self) -> None:
+        if self._common_steps is not None:
+            self._common_steps.watch_collectives(True)
+
+    def before_waiting(self) -> None:
+        if self._common_steps is not None:
+            self._common_steps.compare(leave_unread=0)
+
     def before_the_end(self) -> None:
         """Compares the workers' ends. A sharded host may end early, because it then goes on to make steps without gradients."""
         if self._common_steps is not None and self._loop.weights.is_whole:
