@@ -1,5 +1,7 @@
 """The exact code restores any change bit for bit, in few bits, and notices what has gone wrong."""
 
+import shutil
+import sys
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +14,8 @@ from tests.compression import changes
 from tests.compression.changes import a_step, are_equal, coded_by, decoded, message_for
 from tests.fake_cuda import CUDA, FakeCuda
 
-each_backend = pytest.mark.parametrize("backend", [in_torch, kernels], ids=["torch", "c"])
+needs_a_compiler = pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler")
+each_backend = pytest.mark.parametrize("backend", [in_torch, pytest.param(kernels, marks=needs_a_compiler)], ids=["torch", "c"])
 
 
 def decoded_by_the_text(old, message):
@@ -130,6 +133,7 @@ def test_the_example_of_the_check_has_every_kind_of_block():
     assert [int(each[2]) % 8 if len(each) else None for each in messages] == [3, 2, 1, None, 0, PLAIN]
 
 
+@needs_a_compiler
 @pytest.mark.parametrize("name", ["measure", "encode_", "decode_"])
 def test_kernels_that_fail_their_check_are_not_used(name, caplog, monkeypatch):
     right = getattr(kernels, name)
