@@ -40,8 +40,8 @@ ALLOWED = {
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
     "strategies/auto/experience.py tolist": 2,  # of tensors on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
-    "strategies/full_shard/exchange.py cpu": 1,  # once in a forward pass: whether something has written to the weights
-    "strategies/full_shard/exchange.py tolist": 2,  # of tensors on the host
+    "strategies/full_shard/weights.py cpu": 1,  # once in a pass: the sizes of the weights' messages
+    "strategies/full_shard/weights.py tolist": 2,  # of tensors on the host
     "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
     "strategies/thin_link/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.vector_passes import fresh_zeros
+from disttrain.compression.vector_passes import fresh_zeros, is_on_cpu
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.errors import UserError
 from disttrain.worlds.parts import Parts
@@ -276,6 +276,15 @@ class _Floats(Compressor):
     def decode(self, payload: Tensor, d: int) -> Tensor:
         floats = from_bytes(payload[..., STATUS_BYTES:], self.sent_dtype)
         return nan_unless_finite(floats.to(torch.promote_types(self.sent_dtype, torch.float32)), payload)
+
+    def decode_mean(
+        self, payloads: Tensor, d: int, dtype: torch.dtype, in_any_order: bool = False, out: Tensor | None = None
+    ) -> Tensor:
+        """On a GPU, the launches do not grow with the senders if those may be added in any order."""
+        if not in_any_order or is_on_cpu(payloads):
+            return super().decode_mean(payloads, d, dtype, out=out)
+        mean = self.decode(payloads, d).mean(-2, dtype=dtype)
+        return mean if out is None else out.copy_(mean)
 
     def bound(self, d: int) -> Bound:
         """Relative errors are at most 2⁻⁸ for bf16 and 2⁻¹¹ for fp16, within its range; float32 counts as exact."""

@@ -146,6 +146,8 @@ class Gather(Exchange):
     """
 
     compressor: Compressor
+    in_any_order: bool = False
+    """Whether each worker receives other payloads anyway, as in a full shard, so that the order of its sum is free."""
 
     def wire_bytes(self, params: Sequence[ParameterSlice], num_workers: int) -> int:
         return all_gather_wire_bytes(sum(self.compressor.bytes_for(param.shape) for param in params), num_workers)
@@ -176,15 +178,15 @@ class Gather(Exchange):
             if weights is not None or world.elastic:
                 decode_mean = partial(_weighted_mean, request, decoder, received, weights)
             else:
-                decode_mean = partial(_plain_mean, request, decoder, received)
+                decode_mean = partial(_plain_mean, request, decoder, received, self.in_any_order)
             add_own_ = partial(self.compressor.for_shape(request.param.shape).add_decoded_, payload=own)
             yield ReduceResult(_least_status(received), decode_mean, add_own_, attendance)
 
 
-def _plain_mean(request: ReduceRequest, decoder: Compressor, received: Tensor, into: Tensor | None) -> Tensor:
+def _plain_mean(request: ReduceRequest, decoder: Compressor, received: Tensor, in_any_order: bool, into: Tensor | None) -> Tensor:
     if into is None:
-        return decoder.decode_mean(received, request.param.numel, request.sum_dtype, out=None)[:, None]
-    decoder.decode_mean(received, request.param.numel, request.sum_dtype, out=into[:, 0])
+        return decoder.decode_mean(received, request.param.numel, request.sum_dtype, in_any_order, out=None)[:, None]
+    decoder.decode_mean(received, request.param.numel, request.sum_dtype, in_any_order, out=into[:, 0])
     return into
 
 

@@ -5,7 +5,6 @@ views of these from :func:`fsdp_groups_of`, which first checks every name.
 """
 
 import copy
-import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
@@ -46,8 +45,7 @@ class ShardedParameter(View):
     """The DTensor that the optimizer has."""
     padded_size = InnerName[torch.Size]("padded_sharded_param_size")
     """The shape of every process's shard in FSDP's buffers."""
-    flat_shard = InnerName[Tensor]("_sharded_param_data")
-    """The memory from which FSDP gathers."""
+    _flat_shard = InnerName[Tensor]("_sharded_param_data")
     _size = InnerName[torch.Size]("sharded_size")
     _stride = InnerName[tuple[int, ...]]("contiguous_sharded_stride")
     _placement = InnerName[Any]("fsdp_placement")
@@ -78,9 +76,15 @@ class ShardedParameter(View):
         return not hasattr(self._local_tensor, "fsdp_pre_all_gather")
 
     @property
-    def entries_before_padding(self) -> int:
-        """How many entries the shard begins with in FSDP's buffers, before any padding may follow."""
-        return math.prod(self._size[self._placement.dim :])
+    def flat_shard(self) -> Tensor:
+        """The entries that FSDP gathers. Newer versions store a shard along a later axis without its padding."""
+        shard = self._flat_shard
+        if len(shard) == self.padded_size.numel():
+            return shard
+        padded = shard.new_zeros(self.padded_size)
+        axis = self._placement.dim
+        padded.narrow(axis, 0, self._size[axis]).copy_(shard.view(self._size))
+        return padded.view(-1)
 
     @property
     def gathered_dtype(self) -> torch.dtype:

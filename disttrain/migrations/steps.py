@@ -193,8 +193,16 @@ def _federated_of_0_5(tree: Stored) -> Stored:
     return tree | {"federated": {"min_sites": 1} | section | {"buffers": buffers}}
 
 
+def _with_exact_weights(tree: Stored) -> Stored:
+    """A full shard rounded the weights' changes. Its copy was never saved, so a run needs nothing else to go on."""
+    strategy = tree.get("strategy")
+    if not isinstance(strategy, dict) or strategy.get("weight_bits") not in (2, 4):
+        return tree
+    return tree | {"strategy": strategy | {"weight_bits": "exact"}}
+
+
 def config_of_0_5(tree: Stored, fresh: Fresh = None) -> Stored:
-    return _with_whole_rounds(_with_its_guesses(_federated_of_0_5(tree)))
+    return _with_exact_weights(_with_whole_rounds(_with_its_guesses(_federated_of_0_5(tree))))
 
 
 def assumed_direction(metric: str) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Annotated, ClassVar, Literal
 
 import torch
-from pydantic import Field
+from pydantic import Field, field_validator
 from torch import Tensor
 
 from disttrain.compression.base import DTYPES
@@ -101,9 +101,6 @@ class DDPCast(OnlyAveragesGradients, InGroups):
         return f"{self.groups_text}in {self.config.dtype}" if self.groups_text else ""
 
 
-WeightBits = Literal[4, 2, "exact", "no_copy"]
-
-
 class GradientConfig(StrategyConfig):
     """Base of the configs of strategies that average gradients during backward."""
 
@@ -122,10 +119,16 @@ class InGroupsConfig(GradientConfig):
     step of their own. It needs 10 more bytes for each parameter."""
     delay_after: int = Field(16, ge=1)
     """Under a delay, the first steps that wait for their own mean. With fewer, a high learning rate may do lasting harm."""
-    weight_bits: WeightBits = 4
-    """Only for a model that is sharded over several hosts, each of which then keeps a copy of the weights. 4 or 2: the bits in
-    which each step's change of the weights travels. exact: it is not compressed. no_copy: saves that memory, and sends the
-    weights exactly in every pass."""
+    weight_bits: Literal["exact", "no_copy"] = "exact"
+    """Only for a model that is sharded over several hosts. exact: each host keeps a copy of the weights, which gets their changes
+    without loss. no_copy: saves that memory, and sends the whole weights in every pass."""
+
+    @field_validator("weight_bits", mode="before")
+    @classmethod
+    def _is_no_number(cls, value: object) -> object:
+        if str(value) in ("2", "4"):
+            raise ValueError("weights are no longer rounded, and their exact changes mostly need fewer bits: remove this setting")
+        return value
 
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size or 1)
@@ -167,8 +170,6 @@ class DDPCastConfig(InGroupsConfig):
     dtype: Literal["bf16", "fp16"] = "bf16"
     """The format of the gradients that are sent. Sums are in fp32. fp16 is three bits more precise, but values beyond 65,504
     overflow, and the step is non-finite: it changes nothing."""
-    weight_bits: WeightBits = "exact"
-    """As under quantized, for a model that is sharded over several hosts."""
 
     def needs(self) -> Iterator[Need]:
         yield Need(Capability.FIXED_MEMBERS, "name=ddp_cast", "each averages a part of the gradients", "use compressed")

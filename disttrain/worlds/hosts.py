@@ -4,6 +4,7 @@ A worker counts for its whole host, by the collective's formula, so the count ne
 has its ``hosts``.
 """
 
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import groupby, pairwise
 from math import gcd
@@ -40,6 +41,11 @@ class Hosts(NamedTuple):
     @property
     def workers_here(self) -> int:
         return self.numbers.count(self.own)
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of workers on each host."""
+        return list(Counter(self.numbers).values())
 
     @property
     def group_size(self) -> int:

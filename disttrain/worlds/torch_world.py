@@ -147,6 +147,37 @@ class TorchWorld(World):
         call.__qualname__ = name
         self._blocking(call)
 
+    def swap_with_all(self, own: Tensor, sizes: Sequence[int]) -> Tensor:
+        """Sends a vector to all other workers, and returns theirs one after another. These may be empty, and differ in length.
+
+        ``sizes`` has their lengths, and 0 for this worker. The caller counts the bytes that leave the host.
+        """
+
+        def call() -> Tensor:
+            self._check_order("swap_with_all", own[:0])
+            self.traffic.add(own.nbytes, own.nbytes * (self.size - 1), host_bytes=0)
+            if own.is_cuda and self.has_nccl:
+                return self._swap_by_nccl(own, sizes)
+            send = partial(self._swap_by_gloo, sizes=sizes)
+            return self._through_the_host("swap_with_all", send, own) if own.is_cuda else send(own)
+
+        call.__qualname__ = "swap_with_all"
+        return self._blocking(call)
+
+    def _swap_by_nccl(self, own: Tensor, sizes: Sequence[int]) -> Tensor:
+        received = own.new_empty(sum(sizes))
+        sent_sizes = [0 if rank == self.rank else len(own) for rank in range(self.size)]
+        sent = own.expand(self.size - 1, -1).contiguous().view(-1)
+        dist.all_to_all_single(received, sent, list(sizes), sent_sizes, group=self.group)
+        return received
+
+    def _swap_by_gloo(self, own: Tensor, sizes: Sequence[int]) -> Tensor:
+        received = own.new_empty(sum(sizes))
+        peers = [rank for rank in range(self.size) if rank != self.rank and len(own)]
+        buffers = {rank: part for rank, part in enumerate(received.split(list(sizes))) if len(part)}
+        self._swap(dict.fromkeys(peers, own), buffers, self._for_cpu)
+        return received
+
     def lane(self, name: str, ranks: Sequence[int] | None = None, in_step: bool = False) -> Lane:
         """Creates a lane for the members ``ranks`` of this world; None: all.
 

@@ -7,8 +7,8 @@ Begin with `route.py`, which `attach.py` gives to the engines and Trainers of ``
 
 - ZeRO-3 divides each parameter among all processes. `stage3_gradients.py` and `stage3_weights.py` are for it.
 - ZeRO-1 and 2 divide the flat vector of each group of parameters, which `flat_groups.py` describes. `flat_gradients.py` and
-  `flat_weights.py` are for them, and `meeting.py` finds out whether all processes ask for a state dict.
-  `flat_sums.py` has a host's sums of their gradients, and `streams.py` orders those kernels between a model's streams.
+  `flat_weights.py` are for them. `flat_sums.py` has a host's sums of their gradients, and
+  `streams.py` orders those kernels between a model's streams.
 - `accumulated.py` notices if a loop changes DeepSpeed's gradients between the passes of a step.
 - `backend.py` reaches the collectives that DeepSpeed still makes itself.
 

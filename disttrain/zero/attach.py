@@ -50,7 +50,7 @@ class ZeroHandle(Handle):
         return self._account.summary()
 
     def finish(self) -> nn.Module:
-        """Makes the module's weights exact, and gives DeepSpeed its collectives back."""
+        """Gives DeepSpeed its collectives back."""
         route = self._route or self._started()
         if not self._has_finished:
             self._has_finished = True
@@ -90,7 +90,7 @@ def _train(trainer: Any, request: Request, handle: ZeroHandle, train: Callable[.
         initialize_anew(original, engine, *arguments, **options)
         route.attach(engine)
 
-    with replaced(DeepSpeedEngine, "__init__", initialize), route.settling_for(trainer):
+    with replaced(DeepSpeedEngine, "__init__", initialize):
         result = train(*args, **kwargs)
     handle.finish()
     return result

@@ -13,7 +13,7 @@ from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, wrapped
 from disttrain.driver.full_shard.proof import refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
-from disttrain.strategies.full_shard.exchange import FullShard
+from disttrain.strategies.full_shard.exchange import HOW_WEIGHTS_TRAVEL, FullShard
 from disttrain.zero.account import ZeroAccount
 from disttrain.zero.flat_gradients import FlatGradients
 from disttrain.zero.flat_groups import FlatGroup
@@ -35,7 +35,6 @@ class AttachedEngine:
     """
 
     description = ""
-    _flat_weights: FlatWeights | None = None
     _flat_gradients: FlatGradients | None = None
 
     def __init__(self, engine: Any, exchange: FullShard | None, account: ZeroAccount) -> None:
@@ -61,7 +60,7 @@ class AttachedEngine:
             Stage3Gradients(engine, exchange, weights.copy_bytes, baseline, undo)
             return exchange.description(weights.copy_bytes)
         if not exchange.keeps_a_copy:
-            return "the weights of a frozen engine travel exactly in every gather, because no copy of them is kept"
+            return "the weights of a frozen engine travel whole in every gather, because no copy of them is kept"
         size = readable_bytes(weights.copy_bytes)
         return f"the weights of a frozen engine travel only if they change. Their copy takes {size} in each process"
 
@@ -71,10 +70,10 @@ class AttachedEngine:
         are_as_expected = all(group.is_as_deepspeed_has_it() for group in groups)
         what = "" if are_as_expected else "it lays out the partitions in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", library(), what)
-        self._flat_weights = FlatWeights(engine, groups, exchange, baseline, undo)
+        FlatWeights(engine, groups, exchange, baseline, undo)
         self._flat_gradients = FlatGradients(engine, groups, exchange, baseline, undo)
         size = readable_bytes(self._flat_gradients.sums_bytes)
-        return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {exchange.how_weights_travel}. The "
+        return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {HOW_WEIGHTS_TRAVEL}. The "
                 f"host's sums of the gradients take {size} in each process")  # fmt: skip
 
     def _before_forward(self, *_: Any) -> None:
@@ -94,19 +93,13 @@ class AttachedEngine:
         self._undo.close()
         destroy()
 
-    def settle(self) -> None:
-        """Makes the model's own weights exact, as they always are under ZeRO-3. All processes must call it."""
-        if self._flat_weights is not None:
-            self._flat_weights.settle()
-
     def close(self) -> None:
         """Gives DeepSpeed its own collectives back, and frees the copy. All processes must call it, between two steps."""
-        self.settle()
         self._undo.close()
 
 
 def initialize_anew(initialize: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
-    """Calls an engine's ``__init__``. That takes the model's weights, so those of an earlier engine must be exact by then."""
+    """Calls an engine's ``__init__``. An earlier engine of the same model gives up its route first."""
     earlier = attached_engine_of(kwargs.get("model"))
     if earlier is not None:
         earlier.close()

@@ -20,7 +20,6 @@ from disttrain.core.wrapping import replaced, wrapped
 from disttrain.driver.full_shard.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.worlds.world import InFlight
 from disttrain.zero.accumulated import AccumulatedGradients
 from disttrain.zero.backend import ring_bytes
@@ -147,7 +146,7 @@ class FlatGradients:
         self._stop_waiting()
         self._has_unsent_sums = False
         entries = sum(sums.group.buffer.numel() for sums in self._sums)
-        self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * entries, self._exchange.hosts.num_hosts)
+        self._baseline.cast_bytes += self._exchange.cast_bytes(entries)
 
     def _replay(self, epilogue: Callable[[], None], sends: bool) -> None:
         headroom = self._headroom() if sends else 1

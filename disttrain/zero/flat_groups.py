@@ -4,13 +4,13 @@ Each of the N processes owns an equal range of that vector, its partition. So th
 have different parameters. As in any full shard, a process handles the H rows of the processes with its own local rank.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import RowOfShards, Shard, ShardRange, ShardRanges
+from disttrain.strategies.full_shard.messages import RowOfShards, Shard
 
 
 class FlatSlice(NamedTuple):
@@ -71,19 +71,11 @@ class FlatGroup:
     def slices_for(self, host: int) -> list[FlatSlice]:
         return [flat_slice for slices in self.slices.values() for flat_slice in slices if flat_slice.host == host]
 
-    def columns_of(self, parameters: Iterable[Tensor]) -> list[slice]:
-        """Returns the columns in which any of the handled rows has one of the ``parameters``. They may overlap."""
-        return [flat_slice.columns for each in parameters for flat_slice in self.slices.get(each, ())]
-
     def rows(self) -> list[RowOfShards]:
-        return [tuple(shard for _, shard in self._shards_for(host)) for host in range(self._hosts.num_hosts)]
+        return [tuple(self._shards_for(host)) for host in range(self._hosts.num_hosts)]
 
-    def ranges(self) -> tuple[ShardRanges, ...]:
-        hosts = range(self._hosts.num_hosts)
-        return tuple(tuple(ShardRange.of(shard, column) for column, shard in self._shards_for(host)) for host in hosts)
-
-    def _shards_for(self, host: int) -> Iterator[tuple[int, Shard]]:
-        """Yields shards that cover a row, each after its first column. DeepSpeed's padding becomes shards too."""
+    def _shards_for(self, host: int) -> Iterator[Shard]:
+        """Yields shards that cover a row. DeepSpeed's padding becomes shards too."""
         end = 0
         for parameter, entries, _, columns in self.slices_for(host):
             if columns.start > end:
@@ -93,9 +85,9 @@ class FlatGroup:
         if end < self.width:
             yield self._shard(slice(end, self.width), (self.width - end,), 0)
 
-    def _shard(self, columns: slice, shape: tuple[int, ...], start: int) -> tuple[int, Shard]:
+    def _shard(self, columns: slice, shape: tuple[int, ...], start: int) -> Shard:
         name = f"column {columns.start} of group {self.index}"
-        return columns.start, Shard(name, shape, columns.stop - columns.start, self.buffer.dtype, start)
+        return Shard(name, shape, columns.stop - columns.start, self.buffer.dtype, start)
 
     def is_as_deepspeed_has_it(self) -> bool:
         """Returns whether the parameters are the views that we take them for, and whether the same are this process's."""

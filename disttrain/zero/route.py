@@ -1,14 +1,12 @@
 """Gives the DeepSpeed engines of a program one strategy. Every entry point builds a :class:`ZeroRoute`."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
-from disttrain.core.wrapping import wrapped
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.handshake import handshake_for_attach
 from disttrain.strategies import StrategyConfig
@@ -106,28 +104,8 @@ class ZeroRoute:
         if self._announces and logs_for_host(self._world):
             logger.info("%s", text)
 
-    # --- exact weights, and the end ------------------------------------------------------------------------------------
-
-    @contextmanager
-    def settling_for(self, trainer: Any) -> Iterator[None]:
-        """Context for a Trainer's training. Its checkpoints and its last callbacks get exact weights, and so does the result."""
-        with ExitStack() as undo:
-            if hasattr(trainer, "callback_handler"):  # Lightning's Trainer saves through the engine
-                undo.enter_context(wrapped(trainer, "_save_checkpoint", self._settled))
-                undo.enter_context(wrapped(trainer.callback_handler, "on_train_end", self._settled))
-            yield
-        self._settle()
-
-    def _settled(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._settle()
-        return method(*args, **kwargs)
-
-    def _settle(self) -> None:
-        for attached in list(self._engines):
-            attached.settle()
-
     def close(self) -> None:
-        """Leaves the engines to DeepSpeed, with exact weights."""
+        """Leaves the engines to DeepSpeed."""
         for attached in list(self._engines):
             attached.close()
         self._engines.clear()

@@ -21,7 +21,6 @@ from disttrain.driver.full_shard.proof import prove_reduce_scatter
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.gradients import GradientBucket
-from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.zero.accumulated import AccumulatedGradients, refuse_a_write
 from disttrain.zero.backend import ring_bytes
 from disttrain.zero.stage3_shards import rows_of, shard_entries, without_padding
@@ -87,8 +86,8 @@ class Stage3Gradients:
         self._baseline.num_bytes += ring_bytes("reduce_scatter", buffer.nbytes, buffer.is_cuda)
         if defers:
             self._deferred[bucket] = buffer.shape[1]
-        else:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * buffer.numel(), exchange.hosts.num_hosts)
+        else:
+            self._baseline.cast_bytes += exchange.cast_bytes(buffer.numel())
         self._has_sent |= not defers
         holds = self._is_fp16 and (defers or bool(self._held))
         own = buffer.new_empty(buffer.shape[1], dtype=torch.float32 if holds else None)

@@ -29,14 +29,8 @@ def without_padding(shard: Tensor, parameter: Any) -> Tensor:
 
 
 def own_row(parameters: Sequence[Any], device: torch.device) -> Tensor:
-    """Returns the bytes of this process's shards. Their padding is zero; DeepSpeed's own may never have been written."""
-    parts = []
-    for parameter in parameters:
-        real = without_padding(parameter.ds_tensor.detach(), parameter).to(device)
-        parts.append(real)
-        if len(real) < shard_entries(parameter):
-            parts.append(real.new_zeros(shard_entries(parameter) - len(real)))
-    return torch.cat([part.view(torch.uint8) for part in parts])
+    """Returns the bytes of this process's shards."""
+    return torch.cat([each.ds_tensor.detach().to(device).view(torch.uint8) for each in parameters])
 
 
 def whole_parameters(parameters: Sequence[Any], buffer: Tensor) -> list[Tensor]:

@@ -1,20 +1,19 @@
-"""Replaces the all-gathers of ZeRO-3's passes by ones from the host's copy, and tells that copy what happens to the weights.
-
-The copy has fixed groups, which a forward pass brings up to date in their order, one ahead of the group that it needs.
-DeepSpeed's buckets for prefetching would not do as groups: they differ after a resume or an evaluation, and so would the result.
+"""Replaces all of ZeRO-3's all-gathers by ones from the host's copy.
 
 Passes gather by ``all_gather_coalesced``. Saving, ``GatheredParameters`` and the small parameters that DeepSpeed keeps whole, its
-persistent ones, go through ``all_gather``, which stays DeepSpeed's and exact.
+persistent ones, go through ``all_gather``. The copy has fixed parts, which a forward pass brings up to date one ahead of the part
+that it needs.
 
 On a GPU, DeepSpeed lets each module wait for all that is on its stream for gathers. So that a module waits only for its own
-weights, we have two other streams: one refreshes groups, and one gathers. Gathered weights get their memory from the computing
+weights, we have two other streams: one refreshes the copy, and one gathers. Gathered weights get their memory from the computing
 stream, which can reuse it at once. A module that runs on another stream waits for the computing one.
 """
 
-from collections import deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, cached_property, partial
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -24,44 +23,22 @@ from torch.compiler import disable as uncompiled
 from disttrain.core.batching import in_batches
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
+from disttrain.driver.full_shard.passes import Passes, is_in_backward
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.strategies.full_shard.weights import send_exactly_
+from disttrain.strategies.full_shard.weights import CopiedShards, ShardFormat
 from disttrain.zero.backend import ring_bytes
-from disttrain.zero.stage3_shards import own_row, rows_of, shard_bytes, shard_entries, whole_parameters
-from disttrain.zero.support import gatherer_of, library, trains
+from disttrain.zero.stage3_shards import own_row, shard_bytes, shard_entries, whole_parameters
+from disttrain.zero.support import IN_BFLOAT16, gatherer_of, library, trains
 
-GROUP_ENTRIES = 2**28
-"""A group ends once its parameters have so many entries."""
-GROUPS_AHEAD = 1
-"""So many groups travel while the modules of an earlier one compute."""
-_GATHERED_INEXACTLY: set[int] = set()
-"""The ``ds_id`` of each parameter whose last gather was from an inexact copy. One ``all_gather`` may be for several engines."""
-
-
-class _CopiedParameters:
-    """The parameters of one group of the copy.
-
-    Attributes:
-        refreshed: on a GPU, the event after which the copy may be read.
-    """
-
-    refreshed: Any = None
-
-    def __init__(self, parameters: Sequence[Any], exchange: FullShard, is_trained: bool) -> None:
-        self.parameters = parameters
-        self.is_trained = is_trained
-        self.is_exact = not is_trained or exchange.weight_compressor is None
-        names = [str(index) for index in range(len(parameters))]
-        rows = rows_of(parameters, names, [each.ds_tensor.dtype for each in parameters], exchange.hosts)
-        self.weights = exchange.weight_copy(rows, lambda: [each.ds_tensor for each in parameters], self.is_exact)
-        self._offsets = dict(zip(parameters, self.weights.offsets, strict=True))
-
-    def copy_of(self, parameter: Any) -> Tensor:
-        """Returns the bytes ``[H, n]`` of the shards that this process handles."""
-        assert self.weights.copy is not None
-        return self.weights.copy.narrow(1, self._offsets[parameter], shard_bytes(parameter))
+PARTS_IN_A_MODEL = 32
+"""A gather outside a pass looks for changes in whole parts, so even a small model has about so many."""
+LEAST_ENTRIES = 2**20
+MOST_ENTRIES = 2**28
+"""A part ends once its parameters have a number of entries that lies between these."""
+GATHERED_ENTRIES = 2**27
+"""``all_gather`` takes about so many entries at a time. It needs their memory twice."""
 
 
 class _Gathering:
@@ -88,71 +65,64 @@ class Stage3Weights:
     def __init__(self, engine: Any, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> None:
         self._exchange = exchange
         self._baseline = baseline
-        self._module = engine.module
         self._streams = torch.get_device_module(engine.device)  # on a CPU, they do nothing
         self._computing = self._streams.current_stream()
-        self._refreshing = self._streams.Stream()
         self._gathering = self._streams.Stream()
-        self._outermost: nn.Module | None = None  # the module whose forward pass runs now
-        self._is_checked = False  # whether the processes have agreed in this pass on what the copy lacks
-        self._unrefreshed = deque[_CopiedParameters]()  # the groups that have not got it yet
+        self._passes = Passes(engine.module, exchange, cache(self._parts_of))
         parameters = list(engine.module.parameters())
         self._prove(parameters)
-        self._copy_groups = _copy_groups_of(engine, exchange)
-        self._copy_group_of = {parameter: copy_group for copy_group in self._copy_groups for parameter in copy_group.parameters}
-        self.copy_bytes = exchange.hosts.num_hosts * sum(copy_group.weights.nbytes for copy_group in self._copy_groups)
-        undo.callback(_release_the_inexact, parameters)
+        stepped = {each for group in engine.optimizer.fp16_groups for each in group} if trains(engine) else set()
+        self._batches = _batches_of(parameters, stepped) if exchange.keeps_a_copy else []
+        self.copy_bytes = exchange.hosts.num_hosts * sum(shard_bytes(each) for batch in self._batches for each in batch)
+        exchange.refuse_a_copy_without_room(self.copy_bytes)
+        entries = sum((Counter({each.ds_tensor.dtype: each.ds_numel}) for each in stepped), Counter[torch.dtype]())
+        exchange.note_float32(entries, IN_BFLOAT16)
+        self._replace(engine, parameters, undo)
+
+    def _replace(self, engine: Any, parameters: Sequence[Any], undo: ExitStack) -> None:
         undo.callback(self._wait_for_our_streams)
-        self._watch(engine, undo)
+        note_the_stream = UncopiedHook(uncompiled(self._note_the_stream))
+        for module in engine.module.modules():
+            undo.enter_context(module.register_forward_pre_hook(note_the_stream, prepend=True))  # before DeepSpeed's
+        self._passes.watch(engine.module.modules(), undo)  # and before that
+        undo.enter_context(wrapped(gatherer_of(engine).param_coordinator, "fetch_sub_module", uncompiled(self._fetch)))
         for parameter in parameters:
             undo.enter_context(replaced(parameter, "all_gather_coalesced", self._all_gather_coalesced))
-            undo.enter_context(wrapped(parameter, "all_gather", partial(_all_gather_exactly, parameter)))
+            if self._exchange.keeps_a_copy:
+                undo.enter_context(wrapped(parameter, "all_gather", uncompiled(partial(self._all_gather, parameter))))
 
-    def _watch(self, engine: Any, undo: ExitStack) -> None:
-        before = UncopiedHook(uncompiled(self._before_forward))
-        after = UncopiedHook(uncompiled(self._after_forward))
-        for module in engine.module.modules():  # a program may call any of them directly
-            undo.enter_context(module.register_forward_pre_hook(before, prepend=True))  # before DeepSpeed's
-            undo.enter_context(module.register_forward_hook(after, always_call=True))
-        undo.enter_context(wrapped(gatherer_of(engine).param_coordinator, "fetch_sub_module", uncompiled(self._fetch)))
-        undo.enter_context(wrapped(engine, "save_checkpoint", self._begin_anew))
-        undo.enter_context(wrapped(engine, "load_checkpoint", self._begin_anew))
-        if trains(engine):
-            undo.enter_context(wrapped(engine.optimizer, "step", self._step))
+    # --- the copy ------------------------------------------------------------------------------------------------------
 
-    # --- what happens to the weights -----------------------------------------------------------------------------------
+    @cached_property
+    def _places(self) -> dict[Any, tuple[CopiedShards, int]]:
+        """Each parameter's part of the copy, and its index there. The copy gets its memory at the first gather."""
+        places = {}
+        for batch in self._batches:
+            formats = [ShardFormat(shard_entries(each), each.ds_tensor.dtype, each.ds_tensor.dtype) for each in batch]
+            with self._streams.stream(self._computing):
+                part = CopiedShards(self._exchange.hosts, formats, partial(_shard_of, batch))
+            places |= {parameter: (part, index) for index, parameter in enumerate(batch)}
+        return places
 
-    def _before_forward(self, module: nn.Module, _: Any) -> None:
-        is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
-        if not is_in_backward and (self._outermost is None or module is self._module):  # an interrupted pass has had no end
-            self._outermost = module
+    def _parts_of(self, module: nn.Module) -> list[CopiedShards]:
+        return self._parts_with(each for each in module.parameters() if each in self._places)
+
+    def _parts_with(self, parameters: Iterable[Any]) -> list[CopiedShards]:
+        return list(dict.fromkeys(self._places[each][0] for each in parameters))
+
+    def _rows_of(self, parameters: Sequence[Any]) -> list[Tensor]:
+        """Returns the bytes ``[H, n]`` of the shards that this process handles, for the current stream."""
+        rows = []
+        for part, neighbours in groupby(parameters, lambda each: self._places[each][0]):
+            self._passes.copy.refresh(part, ahead=self._passes.outermost is not None)
+            rows.append(part.bytes_of(self._places[each][1] for each in neighbours))
+        return rows
+
+    # --- streams -------------------------------------------------------------------------------------------------------
+
+    def _note_the_stream(self, module: nn.Module, _: Any) -> None:
+        if module is self._passes.outermost and not is_in_backward():
             self._computing = self._wait_for(self._computing)
-            self._is_checked = False
-
-    def _after_forward(self, module: nn.Module, *_: Any) -> None:
-        if module is self._outermost:
-            self._outermost = None
-            self._computing.wait_stream(self._refreshing)  # the program may now write to the shards
-
-    def _step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._computing = self._wait_for(self._computing)
-        trained = [copy_group.weights for copy_group in self._copy_groups if copy_group.is_trained]
-        while self._unrefreshed:  # otherwise the copy of an unused group would depend on what DeepSpeed has prefetched
-            self._refresh_the_next()
-        self._wait_for_our_streams()
-        for weights in trained:
-            weights.before_step(range(len(weights.shards)))
-        result = step(*args, **kwargs)
-        for weights in trained:
-            weights.after_step(range(len(weights.shards)))
-        self._outermost = None
-        self._is_checked = False
-        return result
-
-    def _begin_anew(self, save_or_load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        for copy_group in self._copy_groups:
-            copy_group.weights.note_a_save()
-        return save_or_load(*args, **kwargs)
 
     def _wait_for(self, stream: Any) -> Any:
         """Lets the current stream wait for another, and returns the current one."""
@@ -162,31 +132,9 @@ class Stage3Weights:
         return current
 
     def _wait_for_our_streams(self) -> None:
-        self._computing.wait_stream(self._refreshing)
-        self._computing.wait_stream(self._gathering)
-
-    def _check(self) -> None:
-        """Waits until a pass gathers, because a process may make a pass alone with parameters that are whole already."""
-        self._is_checked = True
-        self._wait_for_our_streams()
         with self._streams.stream(self._computing):
-            for copy_group in self._copy_groups:
-                copy_group.weights.allocate(self._exchange.world.device)
-            self._exchange.check(copy_group.weights for copy_group in self._copy_groups)
-        self._refreshing.wait_stream(self._computing)
-        self._unrefreshed = deque(self._copy_groups)
-
-    def _refresh_up_to(self, copy_group: _CopiedParameters) -> None:
-        """Refreshing all at once would delay the first gather, because nccl starts collectives in the order of their launches."""
-        may_stay = max(0, len(self._copy_groups) - self._copy_groups.index(copy_group) - 1 - GROUPS_AHEAD)
-        while len(self._unrefreshed) > may_stay:
-            self._refresh_the_next()
-
-    def _refresh_the_next(self) -> None:
-        copy_group = self._unrefreshed.popleft()
-        with self._streams.stream(self._refreshing):
-            self._exchange.refresh(copy_group.weights, partial(own_row, copy_group.parameters, self._exchange.world.device))
-        copy_group.refreshed = self._refreshing.record_event()
+            self._passes.copy.wait()
+        self._computing.wait_stream(self._gathering)
 
     # --- gathering -----------------------------------------------------------------------------------------------------
 
@@ -199,18 +147,48 @@ class Stage3Weights:
         self._wait_for(self._computing)
 
     def _all_gather_coalesced(self, parameters: Iterable[Any], safe_mode: bool = False, quantize: bool = False) -> _Gathering:
-        if not self._is_checked:
-            self._check()
         ordered = sorted(parameters, key=lambda each: each.ds_id)  # DeepSpeed's order differs between processes
-        copied = [each for each in ordered if each in self._copy_group_of]
-        others = [each for each in ordered if each not in self._copy_group_of]
-        for copy_group in dict.fromkeys(self._copy_group_of[each] for each in copied):
-            self._refresh_up_to(copy_group)
-            self._gathering.wait_event(copy_group.refreshed)
-        _GATHERED_INEXACTLY.update(each.ds_id for each in copied if not self._copy_group_of[each].is_exact)
-        whole_bytes = self._exchange.world.size * sum(map(shard_bytes, ordered))
-        self._baseline.num_bytes += ring_bytes("all_gather", whole_bytes, self._exchange.world.device.type == "cuda")
+        copied = [each for each in ordered if each in self._places]
+        others = [each for each in ordered if each not in self._places]
+        if copied:
+            with self._streams.stream(self._computing):
+                self._passes.before_gathering(self._parts_with(copied))
+        self._count(ordered)
         return _Gathering(copied + others, self._start_gathering(copied, others))
+
+    def _all_gather(
+        self,
+        parameter: Any,
+        all_gather: Callable[..., Any],
+        /,
+        param_list: Sequence[Any] | None = None,
+        async_op: bool = False,
+        hierarchy: int = 0,
+    ) -> Any:
+        """Like DeepSpeed's, it skips what is whole already. The list may also have parameters of other engines."""
+        if async_op:  # DeepSpeed itself never asks for that
+            return all_gather(param_list, async_op, hierarchy)
+        missing = [each for each in ([parameter] if param_list is None else param_list) if each.ds_status.name == "NOT_AVAILABLE"]
+        copied = [each for each in dict.fromkeys(missing) if each in self._places]
+        others = [each for each in missing if each not in self._places]
+        if copied:
+            self._gather_now(copied)
+        return others[0].all_gather(others) if others else None
+
+    def _gather_now(self, parameters: Sequence[Any]) -> None:
+        """Always looks for changes, because a program may have written to these parameters since the pass has begun."""
+        self._computing.wait_stream(self._streams.current_stream())
+        with self._streams.stream(self._computing):
+            self._passes.copy.look(self._parts_with(parameters))
+        self._count(parameters)
+        for batch in in_batches(parameters, lambda each: each.ds_numel, GATHERED_ENTRIES):
+            _Gathering(batch, self._start_gathering(batch, [])).wait()
+        self._wait_for(self._computing)
+
+    def _count(self, parameters: Sequence[Any]) -> None:
+        world = self._exchange.world
+        whole_bytes = world.size * sum(map(shard_bytes, parameters))
+        self._baseline.num_bytes += ring_bytes("all_gather", whole_bytes, world.device.type == "cuda")
 
     def _start_gathering(self, copied: list[Any], others: list[Any]) -> Callable[[], list[Tensor]]:
         """Returns a function that returns the whole parameters. The ``others`` come from their owners."""
@@ -219,9 +197,9 @@ class Stage3Weights:
             buffer = torch.empty(world.size, sum(map(shard_bytes, copied + others)), dtype=torch.uint8, device=world.device)
         self._gathering.wait_stream(self._computing)  # which may still use that memory
         with self._streams.stream(self._gathering):
-            rows = [self._copy_group_of[each].copy_of(each) for each in copied]
+            rows = self._rows_of(copied)
             if others:
-                rows.append(self._exact_rows(others))
+                rows.append(self._exchange.whole_rows(own_row(others, world.device)))
             self._exchange.gather_inside_(buffer, joined(rows))
         return partial(self._take, copied + others, buffer, self._gathering.record_event(), self._computing)
 
@@ -233,19 +211,6 @@ class Stage3Weights:
         if allocating != self._computing:
             self._computing.wait_stream(allocating)
         return wholes
-
-    def _exact_rows(self, parameters: Sequence[Any]) -> Tensor:
-        """Returns the bytes ``[H, n]`` of parameters that have no copy, from their owners."""
-        hosts = self._exchange.hosts
-        own = own_row(parameters, self._exchange.world.device)
-
-        def send() -> Tensor:
-            rows = own.new_empty(hosts.num_hosts, len(own))
-            send_exactly_(hosts, rows, own, [slice(0, len(own))])
-            return rows
-
-        rows: Tensor = hosts.across.run(send)
-        return rows
 
     # --- the proof -----------------------------------------------------------------------------------------------------
 
@@ -269,32 +234,16 @@ class Stage3Weights:
         refuse_a_difference(self._exchange, "all-gather", library(), "" if is_equal else "it puts a parameter together otherwise")
 
 
-def _copy_groups_of(engine: Any, exchange: FullShard) -> list[_CopiedParameters]:
-    """Leaves out persistent parameters that train. DeepSpeed gathers them exactly after each step, and a pass only at times."""
-    if not exchange.keeps_a_copy:
-        return []
-    stepped = {each for group in engine.optimizer.fp16_groups for each in group} if trains(engine) else set()
-    frozen = [each for each in engine.module.parameters() if each not in stepped]
-    trained = [each for each in engine.module.parameters() if each in stepped and not each.ds_persist]
-    return [
-        _CopiedParameters(batch, exchange, is_trained)
-        for parameters, is_trained in ((frozen, False), (trained, True))
-        for batch in in_batches(parameters, lambda each: each.ds_numel, GROUP_ENTRIES)
-    ]
-
-
-def _all_gather_exactly(
-    parameter: Any, all_gather: Callable[..., Any], /, param_list: Sequence[Any] | None = None, *args: Any, **kwargs: Any
-) -> Any:
-    """DeepSpeed's ``all_gather`` skips what is whole already, such as parameters that an evaluation has left."""
-    _release_the_inexact([parameter] if param_list is None else param_list)
-    return all_gather(param_list, *args, **kwargs)
-
-
-def _release_the_inexact(parameters: Iterable[Any]) -> None:
-    """Parameters that a running pass needs stay as they are."""
+def _batches_of(parameters: Sequence[Any], stepped: set[Any]) -> list[list[Any]]:
+    """Divides parameters into the copy's parts. Those that change, or are gathered, at different times are kept apart."""
+    entries = sum(each.ds_numel for each in parameters) // PARTS_IN_A_MODEL
+    limit = min(max(entries, LEAST_ENTRIES), MOST_ENTRIES)
+    kinds: dict[tuple[bool, bool], list[Any]] = {}
     for parameter in parameters:
-        is_needed = parameter.ds_active_sub_modules or parameter.ds_status.name == "INFLIGHT"
-        if parameter.ds_id in _GATHERED_INEXACTLY and not is_needed:
-            _GATHERED_INEXACTLY.remove(parameter.ds_id)
-            parameter.partition()
+        kinds.setdefault((parameter in stepped, parameter.ds_persist), []).append(parameter)
+    return [batch for alike in kinds.values() for batch in in_batches(alike, lambda each: each.ds_numel, limit)]
+
+
+def _shard_of(parameters: Sequence[Any], index: int) -> Tensor:
+    shard: Tensor = parameters[index].ds_tensor
+    return shard

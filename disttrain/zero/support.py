@@ -20,6 +20,7 @@ ACCUMULATES_AGAIN = "0.18.3"
 ACCUMULATES_WITH_OFFLOADING = "0.19.0"
 """Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request
 7967). It keeps only the last if its config has one pass, and the loop makes more."""
+IN_BFLOAT16 = "set bf16.enabled in DeepSpeed's config"
 PAGE = "docs/deepspeed.md#what-is-refused"
 
 SUPPORTED_SETTINGS = {
@@ -53,14 +54,12 @@ SEAMS_OF_FLAT_GROUPS = (
     "optimizer.params_in_partition",
     "optimizer.reduce_independent_p_g_buckets_and_remove_grads",
     "optimizer.reduce_scatter",
-    "optimizer.single_partition_of_fp32_groups",
 )
 SEAMS_OF_STAGE_3_WEIGHTS = (
     "deepspeed.comm.allgather_fn",
     "gatherer.param_coordinator.fetch_sub_module",
     "parameter.all_gather",
     "parameter.all_gather_coalesced",
-    "parameter.ds_active_sub_modules",
     "parameter.ds_persist",
     "parameter.ds_status",
     "parameter.ds_tensor",

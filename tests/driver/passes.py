@@ -97,7 +97,7 @@ class Loop(ExitStack):
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
         self.seeds = iter(range(10**6))
         if settings is not None:
-            self.attach(door, **settings | ({"weight_bits": "exact"} if layout == "full" else {}))
+            self.attach(door, **settings)
 
     def attach(self, door, strategy, scaler=None, **settings):
         if door == "attach":

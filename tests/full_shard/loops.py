@@ -2,6 +2,7 @@
 
 import os
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -16,13 +17,14 @@ import disttrain
 from disttrain.core.dtensors import reshard, shard_of
 from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.driver.full_shard.weights import gathered_weights_of
+from disttrain.driver.inner_fsdp2 import default_all_gather, fsdp_groups_of
 from disttrain.integrations.choice import chosen
-from disttrain.strategies.full_shard import messages, weights
+from disttrain.strategies.full_shard import changes, hosts, messages
 from disttrain.worlds.traffic import Traffic
 from tests.integrations.fixed_sites import weights_of
 from tests.optim.sharded_modules import mesh_of
 
-EXACT = {"strategy": "compressed", "compressor": {"name": "identity"}, "feedback": {"name": "none"}, "weight_bits": "exact"}
+EXACT = {"strategy": "compressed", "compressor": {"name": "identity"}, "feedback": {"name": "none"}}
 QUANTIZED = {"strategy": "quantized"}
 INPUTS = 40
 
@@ -33,8 +35,12 @@ def on_hosts_of(size):
 
 @contextmanager
 def small_messages():
-    """Lets a small block have several messages and chunks."""
-    with patch.object(messages, "MOST_ENTRIES", 2**11), patch.object(weights, "CHUNK_BYTES", 2**11):
+    """Lets a small block have several messages, pieces and batches of hosts."""
+    with (
+        patch.object(messages, "MOST_ENTRIES", 2**11),
+        patch.object(changes, "PIECE_BYTES", 2**13),
+        patch.object(hosts, "STAGED_BYTES", 2**14),
+    ):
         yield
 
 
@@ -105,6 +111,13 @@ def sharded(habits, seed=0):
         block.set_gradient_divide_factor(habits.divide_factor)
         block.set_force_sum_reduction_for_comms(True)
     return model
+
+
+class Checking(partial):
+    __module__ = "disttrain.tests"  # a program's own collective would be refused
+
+    def allocate(self, size, **options):
+        return torch.empty(*size, **options)
 
 
 class Loop:
@@ -190,9 +203,25 @@ class Loop:
         return weights_of(self.model).float()
 
     def copies(self):
-        """This process's part of its host's copy."""
-        gathers = gathered_weights_of(self.model)._gathers.values()
-        return torch.cat([each.weights.copy.flatten() for each in gathers if each.weights and each.weights.copy is not None])
+        """The rows of this process's part of its host's copy."""
+        parts = [each._part for each in gathered_weights_of(self.model)._gathers.values() if each._part is not None]
+        return [vector.rows for part in parts for vector in part.vectors]
+
+    def check_every_gather(self):
+        """From now on, each all-gather must give bitwise what FSDP's own does. Returns a list that gets an entry for each."""
+        checked = []
+
+        def both(ours, output_tensor, input_tensor, group, async_op=False):
+            expected = torch.empty_like(output_tensor)
+            default_all_gather()(output_tensor=expected, input_tensor=input_tensor.clone(), group=group)
+            ours(output_tensor, input_tensor, group, async_op)
+            assert torch.equal(output_tensor.view(torch.uint8), expected.view(torch.uint8))
+            checked.append(len(expected))
+
+        for group in fsdp_groups_of(self.model):
+            checking = Checking(both, group.all_gather)
+            self.undo.enter_context(patch.object(group.inner, "_all_gather_comm", checking))
+        return checked
 
     def computes_with(self):
         """The weights that a pass gets, in the order of :meth:`weights`."""

@@ -1,17 +1,30 @@
 """The hosts' copy of the weights: what reaches it, when, and at what price."""
 
+import os
+from functools import partial
+from unittest.mock import patch
+
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
 from disttrain.core.dtensors import shard_of
-from disttrain.strategies.full_shard.writes import WriteWatch
+from disttrain.core.errors import UserError
+from disttrain.driver.full_shard.route import route_for_a_full_shard
+from disttrain.integrations.choice import chosen
+from disttrain.strategies.full_shard import exchange, weights
+from disttrain.worlds.traffic import Traffic
 from tests.full_shard.loops import INPUTS, QUANTIZED, Habits, Loop, on_hosts_of, sharded
 from tests.integrations.hosts import said
-from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.sockets import bytes_leaving_the_host, bytes_sent, bytes_sent_at_the_end
 
-WIDE = Habits(width=512)
+IN_BFLOAT16 = (torch.bfloat16, torch.float32)
+WIDE = Habits(width=512, dtypes=IN_BFLOAT16)
+
+
+def adamw(model, lr=2e-5):
+    return torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr)
 
 
 def stepped(loop):
@@ -41,7 +54,7 @@ WRITES = {
     "a clamp": lambda loop: [parameter.data.to_local().clamp_(0.5, 0.6) for parameter in loop.model.parameters()],
     "an update by hand": update_by_hand,
     "one process": write_in_one_process,
-    "a state dict in one process": lambda loop: dist.get_rank() == 2 and loop.model.state_dict(),
+    "a mask": lambda loop: [shard_of(parameter.data)[::2].fill_(-torch.inf) for parameter in loop.model.parameters()],
 }
 
 
@@ -50,26 +63,59 @@ def after_writes(world):
     for name, write in WRITES.items():
         with Loop(QUANTIZED) as loop:
             stepped(loop)
-            assert not torch.equal(loop.computes_with(), loop.weights()), "a step's change travels compressed"
+            assert torch.equal(loop.computes_with(), loop.weights()), "after a step"
             write(loop)
             assert torch.equal(loop.computes_with(), loop.weights()), name
 
 
-def test_any_change_but_a_step_reaches_the_copy_exactly_before_the_next_pass(workers):
+def test_any_change_reaches_the_copy_exactly_before_the_next_pass(workers):
     workers(4, after_writes)
 
 
-def errors_of_the_copy(world, bits):
+def halve(parameter, *_):
+    shard_of(parameter.data).mul_(0.5)
+
+
+def with_writes_in_passes(world):
     on_hosts_of(1)
-    with Loop(QUANTIZED | {"weight_bits": bits}, Habits(width=128)) as loop:
-        before = loop.train(11).weights()
-        after = loop.train(1, first=11).weights()
-        return float((loop.computes_with() - after).norm() / (after - before).norm())
+    words = said()
+    with Loop(QUANTIZED) as loop:
+        checked = loop.check_every_gather()
+        loop.train(3)
+        assert "every gather" not in words()
+        loss = loop.loss(3)
+        halve(loop.model.blocks[1].experts[0].weight)
+        loss.backward()
+        assert checked
+    with Loop(QUANTIZED) as loop:  # as a model does that moves its teacher in forward
+        loop.model.first.register_forward_hook(partial(halve, loop.model.blocks[2].experts[0].weight))
+        loop.check_every_gather()
+        loop.train(4)
+    return words()
 
 
-@pytest.mark.parametrize(("bits", "most"), [(4, 0.2), (2, 0.7), ("exact", 0)])
-def test_the_copy_lags_by_a_share_of_one_step_however_many_there_were(workers, bits, most):
-    assert most / 10 <= workers(2, errors_of_the_copy, bits)[0] <= most
+def test_a_write_during_a_pass_or_before_its_backward_is_gathered_as_under_fsdp(workers):
+    for words in workers(2, with_writes_in_passes):
+        assert words.count("every gather looks for changes") == 2
+
+
+def with_a_flipped_bit(world, frozen, row):
+    on_hosts_of(2)
+    words = said()
+    with patch.object(weights, "COMPARED_EVERY", 6), Loop(QUANTIZED, Habits(frozen=frozen)) as loop:
+        stepped(loop)
+        assert "has differed" not in words()
+        if world.rank == 3:
+            loop.copies()[1][row].view(torch.int32)[5] ^= 1
+        loop.train(4, first=2)
+        assert torch.equal(loop.computes_with(), loop.weights())
+    return words()
+
+
+@pytest.mark.parametrize(("frozen", "row"), [("", 0), ("", 1), ("some", 0)])
+def test_a_copy_that_differs_is_sent_whole_and_the_run_says_so(workers, frozen, row):
+    words = workers(4, with_a_flipped_bit, frozen, row)
+    assert [each.count("has differed from their owner's") for each in words] == [1, 0, 1, 0]
 
 
 def bits_of(act, parameters):
@@ -80,17 +126,17 @@ def bits_of(act, parameters):
     return 8 * (bytes_sent_at_the_end() - before) / parameters
 
 
-def steady_bits(world, settings, habits):
+def steady_bits(world, settings, habits, lr=2e-5):
     on_hosts_of(1)
-    with Loop(settings, habits) as loop:
+    with Loop(settings, habits, optimizer=partial(adamw, lr=lr)) as loop:
         stepped(loop)
         return bits_of(lambda: loop.train(4, first=2), 4 * len(loop.weights()))
 
 
-@pytest.mark.parametrize("hosts", [2, 3])
-def test_a_host_sends_at_most_ten_bits_times_the_share_of_the_others(workers, hosts):
-    for bits in workers(hosts, steady_bits, QUANTIZED, WIDE):
-        assert 8 < bits * hosts / (hosts - 1) <= 10
+@pytest.mark.parametrize(("hosts", "lr", "least", "most"), [(2, 1e-6, 4.1, 4.6), (2, 2e-5, 4.6, 5.8), (3, 2e-5, 4.6, 6.2)])
+def test_a_host_sends_four_bits_and_the_weights_few_times_the_share_of_the_others(workers, hosts, lr, least, most):
+    for bits in workers(hosts, steady_bits, QUANTIZED, WIDE, lr):
+        assert least < bits * hosts / (hosts - 1) <= most
 
 
 def test_known_passes_send_once_and_unknown_ones_each_time(workers):
@@ -98,7 +144,28 @@ def test_known_passes_send_once_and_unknown_ones_each_time(workers):
         workers(2, steady_bits, QUANTIZED, WIDE._replace(accumulates=how))[0] for how in ("", "no all-reduce", "unmarked")
     )
     assert marked == pytest.approx(once, rel=0.05)
-    assert unmarked == pytest.approx(2 * once, rel=0.05)  # three gradients and the weights, in place of one and the weights
+    assert unmarked == pytest.approx(once + 4.2, rel=0.05)  # two more gradients, of which a host sends half
+
+
+def with_one_busy_process(world):
+    """Only the second process of the first host has changes."""
+    on_hosts_of(2)
+    with Loop(QUANTIZED, WIDE) as loop:
+        loop.evaluate()
+        before = bytes_leaving_the_host(2), loop.route.traffic.host_bytes
+        for parameter in loop.model.parameters() if world.rank == 1 else ():
+            shard_of(parameter.data).normal_()
+        loop.evaluate()
+        return bytes_leaving_the_host(2) - before[0], loop.route.traffic.host_bytes - before[1], len(loop.weights())
+
+
+def test_messages_are_not_padded_and_every_process_counts_its_hosts(workers):
+    results = workers(4, with_one_busy_process)
+    for sent, counted, parameters in results[:2]:
+        assert counted == pytest.approx(sent, rel=0.03)
+        assert 0.8 < sent / (2 * parameters / 4) < 1.02
+    for sent, _, parameters in results[2:]:
+        assert sent < parameters / 100
 
 
 def with_a_reference(world):
@@ -106,11 +173,11 @@ def with_a_reference(world):
     reference = sharded(WIDE, seed=1).requires_grad_(False)
     inputs = torch.ones(2, INPUTS)
     plain = reference(inputs)
-    with Loop(QUANTIZED, WIDE._replace(frozen="some")) as loop:
+    with Loop(QUANTIZED, WIDE._replace(frozen="some"), optimizer=adamw) as loop:
         parameters = len(loop.weights())
         trained = sum(each.numel() for each in loop.model.parameters() if each.requires_grad)
         stepped(loop)
-        assert bits_of(lambda: loop.step(2), trained) < 5, "frozen weights do not travel again"
+        assert bits_of(lambda: loop.step(2), trained) < 3, "frozen weights do not travel again"
         reference.reshard()
         assert torch.equal(reference(inputs), plain)
         assert bits_of(lambda: reference(inputs), parameters) < 0.1
@@ -124,18 +191,57 @@ def test_frozen_weights_and_models_travel_only_when_they_change(workers):
     workers(2, with_a_reference)
 
 
-def warnings_of(world, writes):
+def notes_on(world, dtypes):
     on_hosts_of(1)
     words = said()
-    with Loop(QUANTIZED, Habits(writes=writes)) as loop:
-        loop.train(12)
+    with Loop(QUANTIZED, Habits(dtypes=dtypes)) as loop:
+        loop.train(3)
     return words()
 
 
-@pytest.mark.parametrize(("writes", "is_told"), [("save", True), ("load", False), ("", False)])
-def test_a_loop_that_forces_exact_transfers_in_most_steps_is_told_once(workers, writes, is_told):
-    for words in workers(2, warnings_of, writes):
-        assert words.count("These weights then travel exactly") == is_told
+@pytest.mark.parametrize(("dtypes", "is_told"), [((None, None), True), (IN_BFLOAT16, False)])
+def test_a_program_that_gathers_in_float32_is_told_once_what_bfloat16_would_save(workers, dtypes, is_told):
+    for words in workers(2, notes_on, dtypes):
+        assert words.count("In bfloat16 it would take 0.2") == is_told
+        assert words.count("param_dtype=torch.bfloat16") == is_told
+
+
+def under_a_configs_autocast(world):
+    on_hosts_of(1)
+    ends = []
+    for precision in (None, "bf16"):
+        with Loop(habits=Habits(frozen="in 16 bits")) as loop:
+            route = route_for_a_full_shard(loop.model, chosen("quantized", {}), Traffic(), precision=precision)
+            loop.undo.callback(route.close)
+            with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
+                ends.append((loop.train(3).weights(), sum(rows.nbytes for rows in loop.copies())))
+    (in_float32, whole_bytes), (in_bfloat16, half_bytes) = ends
+    assert torch.equal(in_bfloat16, in_float32)
+    assert half_bytes < 0.55 * whole_bytes
+
+
+def test_under_a_configs_autocast_the_copy_has_half_the_size_and_the_result_is_the_same(workers):
+    workers(2, under_a_configs_autocast)
+
+
+def on_unequal_hosts(world):
+    os.environ |= {"LOCAL_RANK": str(world.rank % 2), "LOCAL_WORLD_SIZE": "2" if world.rank < 2 else "1"}
+    words = said()
+    with Loop(QUANTIZED) as loop:
+        assert torch.equal(stepped(loop).computes_with(), loop.weights())
+        assert "3 processes in 3 groups" in loop.route.description
+    room = 1000 if world.rank == 2 else 2**40
+    with patch.object(exchange, "available_bytes", lambda _: room):
+        with pytest.raises(UserError, match="no room for that: give all hosts equally many processes"):
+            Loop(QUANTIZED)
+        with Loop(QUANTIZED | {"weight_bits": "no_copy"}) as loop:
+            stepped(loop)
+    return words()
+
+
+def test_unequal_hosts_are_named_as_the_cause_and_a_copy_without_room_is_refused(workers):
+    words = workers(3, on_unequal_hosts)[0]
+    assert "the hosts have 2 and 1 processes" in words
 
 
 def with_a_spoiled_step(world):
@@ -168,24 +274,3 @@ def with_an_overflow(world, settings):
 @pytest.mark.parametrize("name", ["quantized", "ef21", "econtrol", "ddp_cast"])
 def test_an_overflow_on_one_host_is_seen_by_all_and_leaves_no_trace(workers, name):
     workers(3, with_an_overflow, {"strategy": name})
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
-@pytest.mark.parametrize("size", [1, 7, 122, 1001])
-def test_checksums_notice_a_change_of_any_entry_and_a_swap(dtype, size):
-    tensor = (torch.arange(size + 1) % 200 + 1).to(dtype)[1:]
-    checksums = WriteWatch(lambda: [tensor, tensor[:0]])
-
-    def has_changed():
-        checksums.have_changed.zero_()
-        checksums.compare()
-        return checksums.have_changed.tolist()
-
-    assert has_changed() == [False, False]
-    for index in range(size):
-        tensor[index] = 0
-        assert has_changed() == [True, False], index
-    tensor[0] = 5
-    has_changed()
-    tensor.copy_(tensor.flip(0))
-    assert has_changed() == [size > 1, False]

@@ -1,4 +1,4 @@
-"""Whatever a loop does, a full shard ends as plain FSDP2 does if nothing is compressed, and its hosts' copies stay equal."""
+"""Whatever a loop does, a full shard ends as plain FSDP2 does if nothing is compressed, and gathers what FSDP2 would."""
 
 import pytest
 import torch
@@ -10,9 +10,9 @@ STEPS = 4
 BF16 = torch.bfloat16
 STRATEGIES = [
     {"strategy": "quantized"},
-    {"strategy": "quantized", "bits": 2, "weight_bits": 2},
+    {"strategy": "quantized", "bits": 2},
     {"strategy": "ef21"},
-    {"strategy": "econtrol", "weight_bits": "exact"},
+    {"strategy": "econtrol"},
     {"strategy": "compressed", "warmup_steps": 1},
     {"strategy": "ddp_cast"},
 ]
@@ -47,9 +47,10 @@ def three_ways(world, per_host, habits, door, compressing):
         for strategy in (None, EXACT, compressing):
             with Loop(strategy, habits, door) as loop:
                 first = loop.weights()
+                checked = loop.check_every_gather()
                 loop.train(STEPS)
+                assert len(checked) >= STEPS
                 ends.append({"moved": loop.weights() - first, "seen": torch.tensor(loop.seen)})
-                ends[-1]["copies"] = loop.copies() if strategy else None
     return ends
 
 
@@ -58,16 +59,14 @@ def three_ways(world, per_host, habits, door, compressing):
 @example((2, 2), Habits(49, "flat", "no all-reduce", "an expert", "in 16 bits", "one process", "inference"), "command", 0)
 @example((3, 1), Habits(49, "flat", "not last", "a block", "some", "load", "no_grad", divide_factor=3.0), "attach", 2)
 @example((2, 2), Habits(reshards=2, dtypes=(BF16, torch.float32), writes="data"), "command", 1)
-def test_a_loop_ends_as_under_plain_fsdp_and_compressed_with_equal_copies(workers, cluster, habits, door, way):
+def test_a_loop_ends_as_under_plain_fsdp_and_every_pass_has_its_weights(workers, cluster, habits, door, way):
     num_hosts, per_host = cluster
     results = workers(num_hosts * per_host, three_ways, per_host, habits, door, STRATEGIES[way])
     tolerance = 2e-2 if BF16 in habits.dtypes else 1e-4  # a last bit of a weight may round to another bfloat16
-    for rank, (plain, exact, compressed) in enumerate(results):
+    for plain, exact, compressed in results:
         assert (exact["moved"] - plain["moved"]).norm() <= tolerance * plain["moved"].norm()
         torch.testing.assert_close(exact["seen"], plain["seen"], rtol=tolerance, atol=0)
         assert (compressed["moved"] - plain["moved"]).norm() < 0.4 * plain["moved"].norm()
-        for kind in (1, 2):
-            assert torch.equal(results[rank][kind]["copies"], results[rank % per_host][kind]["copies"])
 
 
 def without_a_copy(world):
@@ -75,9 +74,36 @@ def without_a_copy(world):
     habits = Habits(49, accumulates="no all-reduce", writes="data", evaluates="no_grad")
     with Loop(None, habits) as plain, Loop(EXACT | {"weight_bits": "no_copy"}, habits) as ours:
         torch.testing.assert_close(ours.train(STEPS).weights(), plain.train(STEPS).weights())
-        with pytest.raises(ValueError, match="non-empty"):
-            ours.copies()
+        assert not ours.copies()
 
 
 def test_without_a_copy_a_loop_ends_as_under_plain_fsdp(workers):
     workers(4, without_a_copy)
+
+
+def with_and_without(world, door):
+    on_hosts_of(2)
+    habits = Habits(49, dtypes=(BF16, torch.float32))
+    with Loop(STRATEGIES[0], habits, door) as straight, Loop(STRATEGIES[0], habits._replace(writes="save"), door) as busy:
+        for step in range(STEPS):
+            straight.step(step)
+            busy.step(step)
+            busy.evaluate()
+            busy.model.load_state_dict({name: each.clone() for name, each in busy.model.state_dict().items()})
+        assert torch.equal(busy.weights(), straight.weights())
+
+
+@pytest.mark.parametrize("door", ["command", "attach"])
+def test_saves_loads_and_evaluations_change_no_later_result(workers, door):
+    workers(4, with_and_without, door)
+
+
+def in_bfloat16(world):
+    on_hosts_of(1)
+    habits = Habits(49, dtypes=(BF16, BF16))
+    with Loop(None, habits) as plain, Loop({"strategy": "ddp_cast"}, habits) as ours:
+        assert torch.equal(ours.train(8).weights(), plain.train(8).weights())
+
+
+def test_on_two_hosts_ddp_cast_ends_bitwise_as_fsdp_does_in_bfloat16(workers):
+    workers(2, in_bfloat16)

@@ -222,7 +222,7 @@ def copied(states):
 
 @pytest.mark.parametrize(
     ("settings", "door"),
-    [(QUANTIZED, "command"), ({"strategy": "ef21"}, "attach"), (QUANTIZED | {"bits": 2, "weight_bits": 2}, "attach")],
+    [(QUANTIZED, "command"), ({"strategy": "ef21"}, "attach"), (QUANTIZED | {"bits": 2}, "attach")],
     ids=["quantized", "ef21", "2 bits"],
 )
 def test_a_resume_is_bitwise_and_plain_fsdp_loads_the_weights(workers, settings, door):

@@ -34,7 +34,7 @@ from tests.training.host_runs import (
 )
 
 FULL = ("training.sharding=full", *swap_to("adamw"), *EQUAL)
-UNCOMPRESSED = "strategy={name: compressed, compressor: {name: identity}, feedback: {name: none}, weight_bits: exact}"
+UNCOMPRESSED = "strategy={name: compressed, compressor: {name: identity}, feedback: {name: none}}"
 slow = pytest.mark.slow
 
 
@@ -53,7 +53,16 @@ def test_uncompressed_a_config_ends_as_under_plain_fsdp_and_compressed_it_sends_
     strategies = {"plain": "strategy.name=ddp", "exact": UNCOMPRESSED, "few bits": "strategy.name=quantized"}
     succeed(launched(4, in_turn, config, tmp_path, [(name, *settings, each) for name, each in strategies.items()], (2, 2)))
     assert distance(tmp_path / "plain", tmp_path / "exact") < 1e-4
-    assert summary(tmp_path / "exact")["host_bytes"] > 2 * summary(tmp_path / "few bits")["host_bytes"]
+    assert summary(tmp_path / "exact")["host_bytes"] > 1.5 * summary(tmp_path / "few bits")["host_bytes"]
+    assert "set training.precision=bf16" in console(tmp_path / "few bits")
+
+
+def test_a_config_that_computes_in_bfloat16_gathers_in_it(launched, config, tmp_path):
+    settings = (*FULL, "strategy.name=quantized", "training.steps=4")
+    runs = [(name, *settings, f"training.precision={name}") for name in ("fp32", "bf16")]
+    succeed(launched(2, in_turn, config, tmp_path, runs, (1, 1)))
+    assert summary(tmp_path / "bf16")["host_bytes"] < 0.6 * summary(tmp_path / "fp32")["host_bytes"]
+    assert "gathered in float32" not in console(tmp_path / "bf16")
 
 
 @slow

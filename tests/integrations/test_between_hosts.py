@@ -379,7 +379,7 @@ def with_trl():
     common = {"use_cpu": True, "bf16": False, "report_to": [], "per_device_train_batch_size": 1, "save_strategy": "no"}
     arguments = SFTConfig("output", max_steps=10, fsdp=True, gradient_accumulation_steps=2, **common)
     each, counts = SFTTrainer(llama(width=512), arguments, None, Dataset.from_dict({"text": TEXT}), None, tokenizer()), []
-    exchange = disttrain.attach(each, strategy="econtrol", weight_bits=2)
+    exchange = disttrain.attach(each, strategy="econtrol")
     each.add_callback(callback(on_step_begin=lambda *_: counts.append((left_this_host(), exchange.traffic.host_bytes))))
     each.train()
     assert is_sharded(each.model.lm_head.weight)
@@ -394,7 +394,7 @@ def test_a_sharded_trl_trainer_on_two_hosts_ends_with_one_model_and_the_kernel_a
     first, second = on_two_hosts(internet, 2, with_trl)
     assert first["digest"] == second["digest"]
     for host in (first, second):
-        assert 2 < host["ours"] < 2.3
+        assert 6 < host["ours"] < 10  # half of two bits, and of the change of weights in float32
         assert host["kernel"] == pytest.approx(host["ours"], rel=0.05)  # it also counts headers, and the Trainer's collectives
     saved = load_file(internet.folder / "a" / "result" / "model.safetensors")
     assert not torch.equal(saved["model.norm.weight"], llama(width=512).model.norm.weight)

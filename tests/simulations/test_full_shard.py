@@ -9,17 +9,17 @@ from copy import deepcopy
 import pytest
 import torch
 
-from disttrain.strategies import QuantizedConfig
+from disttrain.compression.exact.sizes import USUAL_RATES, bits_at
 from simulations.benchmarks.four_tasks.study import Study
-from simulations.benchmarks.full_shard import losses
+from simulations.benchmarks.full_shard import losses, thin_shards, weight_bits
 from simulations.benchmarks.full_shard.one_process import HOSTS, FullShardInOneProcess
-from simulations.benchmarks.full_shard.trainings import ALONE, DDP, Training, set_weights, train
+from simulations.benchmarks.full_shard.trainings import ALONE, DDP, Training, gather_, train
 from simulations.shared.places import ROOT
 from tests.full_shard.loops import INPUTS, Habits, Loop, Model, on_hosts_of
 from tests.tools.emulation.emulated import needs_root
 
 STEPS = 5
-HABITS = Habits(width=49, dtypes=(torch.bfloat16, torch.float32))
+HABITS = Habits(width=96, dtypes=(torch.bfloat16, torch.float32))
 
 
 def loss_of(model, step, host):
@@ -31,61 +31,56 @@ def sgd(model):
     return torch.optim.SGD(model.parameters(), lr=2**-6)
 
 
-def in_real_processes(world, weight_bits):
+def in_real_processes(world):
     on_hosts_of(1)
-    with Loop({"strategy": "quantized", "weight_bits": weight_bits}, HABITS, optimizer=sgd) as loop:
+    with Loop({"strategy": "quantized"}, HABITS, optimizer=sgd) as loop:
         for step in range(STEPS):
             loss_of(loop.model, step, world.rank).backward()
             loop.optimizer.step()
             loop.optimizer.zero_grad()
-        return loop.computes_with(), loop.weights()
+        return loop.weights()
 
 
-def in_one_process(weight_bits):
+def in_one_process():
     torch.manual_seed(0)
     model = Model(HABITS.width)
     computing = deepcopy(model).bfloat16()
     optimizer = sgd(model)
-    shard = FullShardInOneProcess(model, QuantizedConfig(weight_bits=weight_bits))
+    shard = FullShardInOneProcess(model)
 
     def gradients(step, host):
         computing.zero_grad()
         loss_of(computing, step, host).backward()
         return {name: each.grad for name, each in computing.named_parameters()}
 
-    set_weights(computing, shard.gathered())
     for step in range(STEPS):
+        gather_(computing, model)
         shard.reduce([gradients(step, host) for host in range(HOSTS)])
         optimizer.step()
-        shard.after_step()
-        set_weights(computing, shard.gathered())
-    return [torch.nn.utils.parameters_to_vector(each.parameters()).float() for each in (computing, model)]
+    return torch.nn.utils.parameters_to_vector(model.parameters())
 
 
-@pytest.mark.parametrize("weight_bits", ["exact", 4, 2])
-def test_one_process_has_bitwise_the_copy_and_the_weights_of_real_ones(workers, weight_bits):
-    copy, weights = in_one_process(weight_bits)
-    assert torch.equal(copy, weights.bfloat16().float()) == (weight_bits == "exact")
-    for real_copy, real_weights in workers(HOSTS, in_real_processes, weight_bits):
-        assert torch.equal(real_copy, copy)
+def test_one_process_has_bitwise_the_weights_of_real_ones(workers):
+    weights = in_one_process()
+    for real_weights in workers(HOSTS, in_real_processes):
         assert torch.equal(real_weights, weights)
 
 
 def losses_by_method(task, steps):
     case = losses.ROWS[task].case
-    return {method: train(Training(case, method, steps, case.first_rate)) for method in (ALONE, DDP, 4)}
+    return {method: train(Training(case, method, steps, case.first_rate)) for method in (ALONE, DDP, 2)}
 
 
 @pytest.mark.parametrize("task", ["scratch-muon", pytest.param("all-adamw", marks=pytest.mark.slow)])
 def test_a_short_training_in_four_bits_ends_nearer_to_ddp_than_one_host_does(task, downloads):
     loss = losses_by_method(task, steps=8)
-    assert 0 < abs(loss[4] - loss[DDP]) < abs(loss[ALONE] - loss[DDP])
+    assert 0 < abs(loss[2] - loss[DDP]) < abs(loss[ALONE] - loss[DDP])
 
 
 @pytest.mark.slow
 def test_dpo_begins_at_ln_2_and_makes_progress(downloads):
-    assert train(Training(losses.DPO, 4, steps=1, lr=1e-30)) == pytest.approx(math.log(2))
-    assert train(Training(losses.DPO, 4, steps=20, lr=1e-5)) < math.log(2) - 0.001
+    assert train(Training(losses.DPO, 2, steps=1, lr=1e-30)) == pytest.approx(math.log(2))
+    assert train(Training(losses.DPO, 2, steps=20, lr=1e-5)) < math.log(2) - 0.001
 
 
 def test_the_page_has_the_stored_losses():
@@ -100,12 +95,30 @@ def script(name, *words):
 
 @needs_root
 @pytest.mark.slow
-def test_a_host_sends_at_most_five_bits_to_another_by_the_kernels_count(tmp_path):
-    done = script("link", "bits", "--hosts", 2, "--folder", tmp_path)
+def test_a_fine_tuning_sends_at_most_three_bits_to_another_host_by_the_kernels_count(tmp_path):
+    done = script("link", "bits", "--libraries", "FSDP2", "--steps", 16, "--folder", tmp_path)
     assert done.returncode == 0, done.stderr
-    bits = dict(line.strip("| ").split(" | ") for line in done.stdout.splitlines())
-    assert 4 < float(bits["`quantized`"]) <= 5
-    assert float(bits["`ddp_cast`"]) == pytest.approx(16, rel=0.03)
+    bits = dict(line.strip("| ").split(" | ")[1:] for line in done.stdout.splitlines())
+    assert 2.2 < float(bits["`quantized`"]) <= 3.2
+    assert 8 < float(bits["`ddp_cast`"]) <= 9.2
+
+
+@pytest.mark.slow
+def test_the_table_of_sizes_has_the_bits_of_a_real_step(downloads):
+    torch.manual_seed(1)
+    weights, update = weight_bits.weights_and_update()
+    weights = weight_bits.as_in_a_large_model(weights)
+    for rate, most in zip(USUAL_RATES, (0.3, 1.3, 4.0), strict=True):
+        bits = weight_bits.bits_of(weights, update, rate, torch.bfloat16)
+        assert bits == pytest.approx(bits_at(rate, torch.bfloat16), rel=0.05)
+        assert bits < most
+
+
+def test_thin_shards_of_drawn_gradients_have_the_references_error():
+    torch.manual_seed(0)
+    like = torch.randn(2, 64, 64) * torch.randn(64).exp()
+    _, _, ratio = thin_shards.cells_of([[thin_shards.drawn_like(like, rows, 512) for rows in (24, 10)]], 64, num_shards=2)
+    assert 0.8 < float(ratio) < 1.1
 
 
 @needs_root

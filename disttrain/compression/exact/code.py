@@ -30,8 +30,16 @@ def measure(old: Tensor, new: Tensor) -> Measurement:
     return Measurement(table, torch.where(table[-1] > 0, table[-1] + (1 + len(table)), 0))
 
 
+def least_size(vector: Tensor) -> int:
+    """Returns the size with which :func:`encode` gives an unchanged vector a message all the same, for its checksum."""
+    return 1 + num_blocks(len(_entries_of(vector)))
+
+
 def encode(old: Tensor, new: Tensor, table: Tensor, size: int) -> Tensor:
-    """Returns the message, in int32. If ``new`` has changed since it was measured, the message may fail its checksum."""
+    """Returns the message, in int32. Zeros fill it up to ``size``.
+
+    If ``new`` has changed since it was measured, the message may fail its checksum.
+    """
     if not size:
         return table[:0]
     form = format_of(old.dtype)

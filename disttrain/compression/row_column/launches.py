@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.compression.base import Recurrence
+from disttrain.compression.base import Recurrence, ceil_div
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, Geometry
 from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.scattered import ScatteredRows
@@ -105,7 +105,6 @@ def copy_rows(rows: ScatteredRows, tiles: Tensor, to_tiles: bool) -> None:
     """Copies the rows to contiguous ``tiles``, or back. Those have the rows' dtype or float32."""
     num_rows = rows.table.numel()
     assert rows.table.is_contiguous()
-    assert num_rows % BLOCK_ROWS == 0
     assert tiles.is_contiguous()
     assert tiles.numel() == num_rows * rows.width
     assert tiles.device == rows.table.device
@@ -113,7 +112,7 @@ def copy_rows(rows: ScatteredRows, tiles: Tensor, to_tiles: bool) -> None:
     contiguous = (tiles, 0, DTYPES[tiles.dtype])
     names = ("source", "source_table", "SOURCE_DTYPE", "target", "target_table", "TARGET_DTYPE")
     arguments = dict(zip(names, scattered + contiguous if to_tiles else contiguous + scattered, strict=True))
-    run(Launch("copy", num_rows // BLOCK_ROWS, tiles.device, arguments | {"WIDTH": rows.width}))
+    run(Launch("copy", ceil_div(num_rows, BLOCK_ROWS), tiles.device, arguments | {"num_rows": num_rows, "WIDTH": rows.width}))
 
 
 _ABSENT = {name + suffix: 0 for name in ("g", "error", "estimate", "new_error", "new_estimate") for suffix in ("", "_stride")}
@@ -134,7 +133,7 @@ def _decode(count: int, geometry: Geometry, weight: float, clears: bool, like: T
     arguments = {**tensors, **_shape_arguments(geometry, like), "weight": float(weight), "clears": int(clears)}
     arguments["sender_stride"] = payloads.stride(-2)
     arguments["num_senders"] = payloads.shape[-2]
-    run(Launch("decode", count * geometry.row_blocks * geometry.height // BLOCK_ROWS, like.device, arguments))
+    run(Launch("decode", count * geometry.row_blocks * ceil_div(geometry.height, BLOCK_ROWS), like.device, arguments))
 
 
 def _shape_arguments(geometry: Geometry, like: Tensor) -> dict[str, Any]:

@@ -1,7 +1,8 @@
 """The functions of `row_blocks.py` for tiles, as three Triton kernels. `launches.py` imports this file when it first needs one.
 
 A tile is one row block. A kernel works on ``BLOCK_ROWS`` of its rows at a time, as ``[8, rows, width / 8]``: the first axis
-counts the eighths of a row. Entries that share a byte then belong to one thread, and a row to one warp.
+counts the eighths of a row. Entries that share a byte then belong to one thread, and a row to one warp. A tile may have any
+height: the rows of a block beyond its end are read as zeros, and are not written.
 
 Tensors arrive as addresses, and 0 stands for one that is absent. Vectors have a ``stride`` in bytes. With a ``table`` of
 `scattered.py`, the address is that of a list of the tensors' addresses. No address needs more alignment than its dtype's.
@@ -63,8 +64,10 @@ def encode(
     not_finite = tl.full((1, BLOCK_ROWS, 1), 0, tl.int32)
     for first in range(0, height, BLOCK_ROWS):
         rows = tile * height + first + block
-        starts = _row_starts(g, g_stride, table, vector, num_tiles * height, rows, WIDTH, DTYPE)
-        x, old_error, old_estimate = _proposal(_load(starts, columns, DTYPE), error, estimate, rows * WIDTH + columns, fed_back)
+        is_row = first + block < height
+        starts = _row_starts(g, g_stride, table, vector, num_tiles * height, rows, is_row, WIDTH, DTYPE)
+        x = _load(starts, columns, DTYPE)
+        x, old_error, old_estimate = _proposal(x, error, estimate, rows * WIDTH + columns, is_row, fed_back)
         normalized, norms = _normalized(x)
         squares += normalized * normalized
         not_finite |= tl.where(norms < float("inf"), 0, 1)
@@ -79,8 +82,9 @@ def encode(
     for first in range(0, height, BLOCK_ROWS):
         rows = tile * height + first + block
         entries = rows * WIDTH + columns
-        starts = _row_starts(g, g_stride, table, vector, num_tiles * height, rows, WIDTH, DTYPE)
-        x, old_error, old_estimate = _proposal(_load(starts, columns, DTYPE), error, estimate, entries, fed_back)
+        is_row = first + block < height
+        starts = _row_starts(g, g_stride, table, vector, num_tiles * height, rows, is_row, WIDTH, DTYPE)
+        x, old_error, old_estimate = _proposal(_load(starts, columns, DTYPE), error, estimate, entries, is_row, fed_back)
         integers, row_scales = _rounded(x, column_scales, inverse_steps, BITS)
         _write_rows(row_block, height, first + block, integers, row_scales, WIDTH, BITS)
         if (error != 0) | (estimate != 0):
@@ -88,9 +92,10 @@ def encode(
             tl.debug_barrier()  # the new states may overwrite what another thread has yet to read
             if error != 0:
                 rest = x - sent + kept_beyond * old_error
-                tl.store(pointer(new_error + vector * new_error_stride, tl.float32) + entries, rest)
+                tl.store(pointer(new_error + vector * new_error_stride, tl.float32) + entries, rest, mask=is_row)
             if estimate != 0:
-                tl.store(pointer(new_estimate + vector * new_estimate_stride, tl.float32) + entries, old_estimate + sent)
+                estimates = pointer(new_estimate + vector * new_estimate_stride, tl.float32)
+                tl.store(estimates + entries, old_estimate + sent, mask=is_row)
 
 
 @kernel
@@ -111,20 +116,21 @@ def decode(
     DTYPE: tl.constexpr,
 ):
     """Adds the senders' weighted entries to one block, in their order. If it ``clears``, the sums begin at zero."""
-    num_blocks = num_tiles * (height // BLOCK_ROWS)
-    vector = (tl.program_id(0) // num_blocks).to(tl.int64)
-    first = tl.program_id(0) % num_blocks * BLOCK_ROWS
+    blocks_of_a_tile = tl.cdiv(height, BLOCK_ROWS)
+    tiles_before = (tl.program_id(0) // blocks_of_a_tile).to(tl.int64)
+    vector = tiles_before // num_tiles
+    tile = tiles_before % num_tiles
     columns = _columns(8, WIDTH)
-    block = tl.arange(0, BLOCK_ROWS)[None, :, None]
-    starts = _row_starts(out, out_stride, table, vector, num_tiles * height, first.to(tl.int64) + block, WIDTH, DTYPE)
+    rows = tl.program_id(0) % blocks_of_a_tile * BLOCK_ROWS + tl.arange(0, BLOCK_ROWS)[None, :, None]
+    starts = _row_starts(out, out_stride, table, vector, num_tiles * height, tile * height + rows, rows < height, WIDTH, DTYPE)
     sums = tl.full((8, BLOCK_ROWS, WIDTH // 8), 0, tl.float32)
     if clears == 0:
         sums = _load(starts, columns, DTYPE)
     status = pointer(payloads + vector * payloads_stride, tl.uint8)
-    offset = _row_block_offset((first // height).to(tl.int64), height, WIDTH, BITS)
+    offset = _row_block_offset(tile, height, WIDTH, BITS)
     for _ in range(num_senders):
         row_block = status + offset
-        integers, row_scales = _read_rows(row_block, height, first % height + block, WIDTH, BITS)
+        integers, row_scales = _read_rows(row_block, height, tl.minimum(rows, height - 1), WIDTH, BITS)
         row_scales = tl.where(tl.load(status) != 0, row_scales, BFLOAT16_NAN)
         column_scales = _column_scales(tl.load(row_block + 2 * height + columns).to(tl.int32))
         sums += _entries(integers, row_scales, column_scales, BITS) * weight
@@ -138,6 +144,7 @@ def copy(
     source_table: tl.int64,
     target: tl.int64,
     target_table: tl.int64,
+    num_rows: tl.int64,
     WIDTH: tl.constexpr,
     SOURCE_DTYPE: tl.constexpr,
     TARGET_DTYPE: tl.constexpr,
@@ -145,23 +152,24 @@ def copy(
     """Copies one block."""
     rows = tl.program_id(0).to(tl.int64) * BLOCK_ROWS + tl.arange(0, BLOCK_ROWS)[None, :, None]
     columns = _columns(8, WIDTH)
-    x = _load(_row_starts(source, 0, source_table, 0, 0, rows, WIDTH, SOURCE_DTYPE), columns, SOURCE_DTYPE)
-    _store(_row_starts(target, 0, target_table, 0, 0, rows, WIDTH, TARGET_DTYPE), columns, x, TARGET_DTYPE)
+    is_row = rows < num_rows
+    x = _load(_row_starts(source, 0, source_table, 0, 0, rows, is_row, WIDTH, SOURCE_DTYPE), columns, SOURCE_DTYPE)
+    _store(_row_starts(target, 0, target_table, 0, 0, rows, is_row, WIDTH, TARGET_DTYPE), columns, x, TARGET_DTYPE)
 
 
 # The mathematics. A row's scale is kept as the 16 bits of its bfloat16, whose lowest says whether the row has zeros.
 
 
 @triton.jit
-def _proposal(x, error, estimate, entries, fed_back):
+def _proposal(x, error, estimate, entries, is_row, fed_back):
     """Returns what the rule wants to send for gradients ``x``, and the old states."""
     old_error = tl.full(x.shape, 0, tl.float32)
     old_estimate = old_error
     if estimate != 0:
-        old_estimate = tl.load(pointer(estimate, tl.float32) + entries)
+        old_estimate = tl.load(pointer(estimate, tl.float32) + entries, mask=is_row, other=0)
         x -= old_estimate
     if error != 0:
-        old_error = tl.load(pointer(error, tl.float32) + entries)
+        old_error = tl.load(pointer(error, tl.float32) + entries, mask=is_row, other=0)
         x += fed_back * old_error
     return x, old_error, old_estimate
 
@@ -227,14 +235,15 @@ def _row_block_offset(tile, height, WIDTH: tl.constexpr, BITS: tl.constexpr):
 
 @triton.jit
 def _write_rows(row_block, height, rows, integers, row_scales, WIDTH: tl.constexpr, BITS: tl.constexpr):
-    tl.store(row_block + rows, row_scales.to(tl.uint8))
-    tl.store(row_block + height + rows, (row_scales >> 8).to(tl.uint8))
+    is_row = rows < height
+    tl.store(row_block + rows, row_scales.to(tl.uint8), mask=is_row)
+    tl.store(row_block + height + rows, (row_scales >> 8).to(tl.uint8), mask=is_row)
     packed = row_block + 2 * height + WIDTH + rows * (BITS * WIDTH // 8)
     if BITS == 3:
-        _pack(packed, integers & 3, WIDTH, 2)
-        _pack(packed + WIDTH // 4, integers >> 2, WIDTH, 1)
+        _pack(packed, integers & 3, is_row, WIDTH, 2)
+        _pack(packed + WIDTH // 4, integers >> 2, is_row, WIDTH, 1)
     else:
-        _pack(packed, integers, WIDTH, BITS)
+        _pack(packed, integers, is_row, WIDTH, BITS)
 
 
 @triton.jit
@@ -249,10 +258,10 @@ def _read_rows(row_block, height, rows, WIDTH: tl.constexpr, BITS: tl.constexpr)
 
 
 @triton.jit
-def _pack(packed, integers, WIDTH: tl.constexpr, BITS: tl.constexpr):
+def _pack(packed, integers, is_row, WIDTH: tl.constexpr, BITS: tl.constexpr):
     shifted = integers << (tl.arange(0, 8)[:, None, None] // BITS * BITS)
     folded = tl.sum(tl.reshape(shifted, (8 // BITS, BITS, BLOCK_ROWS, WIDTH // 8)), 0)
-    tl.store(packed + _columns(BITS, WIDTH), folded.to(tl.uint8))
+    tl.store(packed + _columns(BITS, WIDTH), folded.to(tl.uint8), mask=is_row)
 
 
 @triton.jit
@@ -271,14 +280,14 @@ def _columns(EIGHTHS: tl.constexpr, WIDTH: tl.constexpr):
 
 
 @triton.jit
-def _row_starts(address, stride, table, vector, num_rows, rows, WIDTH: tl.constexpr, DTYPE: tl.constexpr):
+def _row_starts(address, stride, table, vector, num_rows, rows, is_row, WIDTH: tl.constexpr, DTYPE: tl.constexpr):
     """Returns the addresses of some ``rows`` of a vector that has ``num_rows``. A row of padding has the address 0."""
     row_bytes: tl.constexpr = WIDTH * (4 if DTYPE == "float32" else 2)
     has_table = tl.broadcast_to(table, rows.shape) != 0
-    entries = tl.load(pointer(table, tl.int32) + vector * num_rows + rows, mask=has_table, other=NO_ROW)
+    entries = tl.load(pointer(table, tl.int32) + vector * num_rows + rows, mask=has_table & is_row, other=NO_ROW)
     tensors = tl.load(pointer(address, tl.int64) + (entries >> ROW_BITS), mask=entries != NO_ROW, other=0)
     in_table = tl.where(entries != NO_ROW, tensors + (entries & ROW_MASK).to(tl.int64) * row_bytes, 0)
-    return tl.where(has_table, in_table, address + vector * stride + rows * row_bytes)
+    return tl.where(has_table, in_table, tl.where(is_row, address + vector * stride + rows * row_bytes, 0))
 
 
 @triton.jit

@@ -28,6 +28,8 @@ from disttrain.core.tensors import copy_each_
 from disttrain.worlds.parts import Parts
 
 Gradients = Mapping[str, Tensor]
+Run = tuple[int | None, Indices]
+"""The index of a segment, or None for the padding, and the indices of some of its chunks."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,8 @@ class TileStack(Stack):
         return Parts.along_first_axis(self.shape, number)
 
     def sizes_in_a_part(self, parts: Parts, index: int) -> list[int]:
-        return sizes_in_a_range([len(chunks) * self.tile.width for _, chunks in self._runs()], index * parts.numel, parts.numel)
+        sizes = [len(chunks) * self.tile.width for segment, chunks in self.runs() if segment is not None]
+        return sizes_in_a_range(sizes, index * parts.numel, parts.numel)
 
     # --- copies ------------------------------------------------------------------------------------------------------
 
@@ -104,26 +107,25 @@ class TileStack(Stack):
 
     # --- the rows' addresses -----------------------------------------------------------------------------------------
 
-    def _runs(self) -> list[tuple[int, Indices]]:
-        """Returns the tiles' rows as runs of a segment's index and some of its chunks. Whole tiles come first."""
+    def runs(self) -> list[Run]:
+        """Returns the tiles' rows. Whole tiles come first, and the padding last."""
         pairs = zip(self.segments, self.columns, strict=True)
         orders = [self.tile.order_of(MatrixSize(segment.numel, columns)) for segment, columns in pairs]
         whole, others = zip(*orders, strict=True)
-        return [*enumerate(whole), *enumerate(others)]
+        return [*enumerate(whole), *enumerate(others), (None, np.arange(self.sizes[-1] // self.tile.width, dtype=np.int32))]
 
     def _order(self, device: torch.device) -> Tensor:
         """Returns each row's index among the chunks of the joined segments, which the padding follows."""
         if ("order", device) not in self._tables:
             starts = list(accumulate((size // self.tile.width for size in self.sizes), initial=0))
-            runs = [chunks + starts[index] for index, chunks in self._runs()]
-            self._keep("order", device, [*runs, np.arange(starts[-2], starts[-1], dtype=np.int32)])
+            self._keep("order", device, [chunks + starts[-2 if index is None else index] for index, chunks in self.runs()])
         return self._tables["order", device]
 
     def _rows(self, views: Sequence[Tensor]) -> ScatteredRows:
         device = views[0].device
         if ("rows", device) not in self._tables:
-            runs = [chunks + (index << ROW_BITS) for index, chunks in self._runs()]
-            self._keep("rows", device, [*runs, np.full(self.sizes[-1] // self.tile.width, NO_ROW, dtype=np.int32)])
+            runs = [np.full_like(each, NO_ROW) if index is None else each + (index << ROW_BITS) for index, each in self.runs()]
+            self._keep("rows", device, runs)
         return ScatteredRows(views, self._tables["rows", device], self.tile.width)
 
     def _keep(self, name: str, device: torch.device, runs: Sequence[Indices]) -> None:
@@ -138,6 +140,32 @@ class TileStack(Stack):
         for segment, view in zip(self.segments, views, strict=True):
             _check_size(segment, view)
         return views
+
+
+@dataclass(frozen=True)
+class JoinedTileStacks(TileStack):
+    """The tiles of some ``members`` one after another, each with its padding. One launch then reads them all."""
+
+    members: tuple[TileStack, ...] = ()
+
+    @classmethod
+    def of(cls, members: Sequence[TileStack]) -> "JoinedTileStacks":
+        segments = tuple(segment for member in members for segment in member.segments)
+        columns = tuple(each for member in members for each in member.columns)
+        shape = (sum(member.shape[0] for member in members), *members[0].tile)
+        return cls(segments, shape, columns, members[0].bits, members=tuple(members))
+
+    def runs(self) -> list[Run]:
+        runs: list[Run] = []
+        segments_before = 0
+        padding_before = 0
+        for member in self.members:
+            *of_segments, (_, padding) = member.runs()
+            runs += [(segments_before + (index or 0), chunks) for index, chunks in of_segments]
+            runs.append((None, padding + padding_before))
+            segments_before += len(member.segments)
+            padding_before += len(padding)
+        return runs
 
 
 def _check_size(segment: Segment, view: Tensor) -> None:

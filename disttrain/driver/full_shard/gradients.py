@@ -157,8 +157,8 @@ class ReduceScatter:
         by_nccl = buffer.is_cuda and "nccl" in dist.get_backend_config(group)
         scatter_bytes = all_to_all_wire_bytes if by_nccl else all_reduce_wire_bytes  # gloo's reduce-scatter is an all-reduce
         self._baseline.num_bytes += scatter_bytes(buffer.nbytes, group.size())
-        if not defers:  # ddp_cast sends the gradients and the weights once each, in 16 bits
-            self._baseline.cast_bytes += 2 * all_to_all_wire_bytes(2 * len(buffer), self._exchange.hosts.num_hosts)
+        if not defers:
+            self._baseline.cast_bytes += self._exchange.cast_bytes(len(buffer))
 
 
 class Discards:

@@ -14,14 +14,16 @@ from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig
 
 
-def route_for_one_mesh(weights: ShardedWeights, config: StrategyConfig, seed: int, spans_hosts: bool) -> GradientRoute:
+def route_for_one_mesh(
+    weights: ShardedWeights, config: StrategyConfig, seed: int, spans_hosts: bool, precision: str | None = None
+) -> GradientRoute:
     """Returns the route of a full shard, and says what it does. Under ``ddp``, FSDP's collectives stay, and are only counted.
 
     All processes must call it. The route ends with the ``weights``.
     """
     traffic = weights.world.traffic
     if isinstance(config, InGroupsConfig) and weights.shard_group.size > 1:
-        route = route_for_a_full_shard(weights.module, config, traffic, seed)
+        route = route_for_a_full_shard(weights.module, config, traffic, seed, precision)
         if route is not None:
             weights.undo.callback(route.close)
             logger.info(f"{config.name}: {route.description}")

@@ -44,10 +44,8 @@ def prove_all_gather(exchange: FullShard, weights: Tensor, theirs: Collective, l
     world = exchange.world
     digits = torch.tensor(divmod(world.rank, 128), device="cpu")  # every dtype has these integers
     own = torch.cat([weights[:REAL_ENTRIES], digits.to(weights)])
-    row = (Shard("the proof", (world.size * len(own),), len(own), own.dtype),)
-    weight_copy = exchange.weight_copy([row] * exchange.hosts.num_hosts, lambda: [own])
     ours = own.new_empty(world.size, len(own))
-    exchange.all_gather_(weight_copy, ours, own)
+    exchange.gather_inside_(ours.view(torch.uint8), exchange.whole_rows(own.view(torch.uint8)))
     expected = torch.empty_like(ours)
     theirs(expected.view(-1), own)
     differing = (ours.view(torch.uint8) != expected.view(torch.uint8)).any(1).tolist()

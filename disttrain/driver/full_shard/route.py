@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
+from disttrain.compression.base import DTYPES
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
 from disttrain.core.parameters import exchange_device
@@ -25,6 +26,7 @@ from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.accelerators import refuse_other_accelerators
 from disttrain.driver.full_shard import fsdp_groups as fsdp
 from disttrain.driver.full_shard.gradients import Discards, ReduceScatter
+from disttrain.driver.full_shard.passes import is_in_backward
 from disttrain.driver.full_shard.weights import GatheredWeights, gathered_weights_of
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.graph_capture import refuse_compiled_autograd
@@ -49,6 +51,8 @@ LAST_PASS_UNKNOWN = (
     "passes, and (True) before the last"
 )
 IN_FP16 = "their sum could overflow in fp16. To send them once, give the MixedPrecisionPolicy reduce_dtype=torch.float32"
+IN_BFLOAT16 = "give fully_shard a MixedPrecisionPolicy with param_dtype=torch.bfloat16"
+CONFIG_IN_BFLOAT16 = "set training.precision=bf16"
 NO_LAST_PASS = (
     "the optimizer has stepped with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call model.set_requires_all_reduce(True) and model.set_is_last_backward(True) before that pass"
@@ -59,10 +63,12 @@ OPTIMIZER_SENDS = (
 )
 
 
-def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: Traffic, seed: int = 0) -> "FullShardRoute | None":
+def route_for_a_full_shard(
+    module: nn.Module, config: InGroupsConfig, traffic: Traffic, seed: int = 0, precision: str | None = None
+) -> "FullShardRoute | None":
     """Returns the route for a module without replicas, which counts into ``traffic``; None if no FSDP group is on several hosts.
 
-    All processes that share the module must call it.
+    All processes that share the module must call it. Only a config's run has a ``precision``, which is that of its autocast.
     """
     by_ranks: dict[tuple[int, ...], FullShard | None] = {}
     for fsdp_group in fsdp_groups_of(module):
@@ -70,7 +76,7 @@ def route_for_a_full_shard(module: nn.Module, config: InGroupsConfig, traffic: T
         if len(ranks) > 1 and ranks not in by_ranks:
             by_ranks[ranks] = _connect(fsdp_group, config, traffic, seed)
     exchanges = {ranks: exchange for ranks, exchange in by_ranks.items() if exchange is not None}
-    return FullShardRoute(module, exchanges, traffic) if exchanges else None
+    return FullShardRoute(module, exchanges, traffic, precision) if exchanges else None
 
 
 def _connect(fsdp_group: FSDPGroup, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
@@ -103,9 +109,12 @@ class FullShardRoute(GradientRoute):
     baseline: BaselineTraffic
     _is_closed = False
     _loop: TrainingLoop | None = None
+    _sharded_ids: set[int] | None = None  # until the next forward pass; a loop may have an optimizer for each parameter
     _can_defer: bool | None = None  # is decided in the first pass that is not a step's last
 
-    def __init__(self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], traffic: Traffic) -> None:
+    def __init__(
+        self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], traffic: Traffic, precision: str | None
+    ) -> None:
         self._module = module
         self._exchanges = exchanges
         self._first = next(iter(exchanges.values()))
@@ -120,7 +129,8 @@ class FullShardRoute(GradientRoute):
         self._passes = 0  # those that have added to the present gradients
         for fsdp_group in self._fsdp_groups:
             fsdp.refuse_own_collectives(fsdp_group)
-        self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, is_trained=True)
+        self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, True, DTYPES.get(precision or ""))
+        self._first.note_float32(self._weights.trained_entries, IN_BFLOAT16 if precision is None else CONFIG_IN_BFLOAT16)
         self._discards = Discards()
         self._discards.scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
@@ -177,9 +187,10 @@ class FullShardRoute(GradientRoute):
         self._loop = loop
 
     def _before_forward(self, *_: Any) -> None:
-        is_in_backward = torch._C._current_graph_task_id() >= 0  # activation checkpoints repeat a forward pass there
-        if not (is_in_backward or self._is_closed):  # an earlier hook of this pass may have closed the route
+        is_repeated = is_in_backward()  # as activation checkpoints do
+        if not (is_repeated or self._is_closed):  # an earlier hook of this pass may have closed the route
             self._has_a_new_pass = True
+            self._sharded_ids = None
             self._discards.before_forward()
             self.include_other_models()
 
@@ -207,8 +218,9 @@ class FullShardRoute(GradientRoute):
     # --- steps ---------------------------------------------------------------------------------------------------------
 
     def _is_stepped_by(self, optimizer: Optimizer) -> bool:
-        stepped = stepped_ids(optimizer)
-        return any(id(each.sharded) in stepped for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters)
+        if self._sharded_ids is None:
+            self._sharded_ids = {id(each.sharded) for fsdp_group in self._fsdp_groups for each in fsdp_group.parameters}
+        return not self._sharded_ids.isdisjoint(stepped_ids(optimizer))
 
     def _before_step(self, optimizer: Optimizer) -> None:
         self._discards.partial.refuse_writes()
@@ -221,14 +233,11 @@ class FullShardRoute(GradientRoute):
         if self._passes > 1 and self._can_defer is None:
             self._first.log_once(EACH_PASS.format(reason=LAST_PASS_UNKNOWN))
         self._passes = 0
-        if self._discards.lack_sums():
+        if any(exchange.has_deferred_sums for exchange in self._exchanges.values()) and self._discards.lack_sums():
             with ending_with_the_message():
                 raise UserError(NO_LAST_PASS)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------
-
-    def settle(self) -> None:
-        self._weights.note_a_save()
 
     def process_state(self) -> dict[str, Tensor]:
         return {name: state for exchange in self._exchanges.values() for name, state in exchange.state().items()}

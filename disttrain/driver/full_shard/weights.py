@@ -1,37 +1,30 @@
-"""Replaces FSDP2's all-gather of a module by one from the host's copy, and tells that copy what happens to the weights.
+"""Replaces FSDP2's all-gather of a module by one from the host's copy, which has a part for each of FSDP's groups."""
 
-Hooks of all optimizers say which shards a step has changed, and a hook of ``state_dict`` that they were saved. The first
-all-gather of a forward pass looks for any other change, and lets the processes agree.
-"""
-
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
-from torch.optim import Optimizer
 
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.driver.full_shard import fsdp_groups as fsdp
+from disttrain.driver.full_shard.passes import Passes
 from disttrain.driver.full_shard.proof import prove_all_gather, refuse_a_difference
 from disttrain.driver.gain import BaselineTraffic
 from disttrain.driver.graph_capture import refuse_graph_capture
-from disttrain.driver.inner_fsdp2 import FSDPGroup, default_all_gather, fsdp_groups_of
-from disttrain.driver.optimizers.steps import stepped_ids, watch_steps
+from disttrain.driver.inner_fsdp2 import FSDPGroup, ShardedParameter, default_all_gather, fsdp_groups_of
 from disttrain.strategies.full_shard.exchange import FullShard
-from disttrain.strategies.full_shard.messages import RowOfShards
-from disttrain.strategies.full_shard.weights import WeightCopy
+from disttrain.strategies.full_shard.weights import CopiedShards, ShardFormat
 from disttrain.worlds.traffic import all_to_all_wire_bytes
 
-COMPARED_ENTRIES = 4
-"""So many entries of each shard show that FSDP's buffer has the layout that we expect."""
 OTHER_MODEL = "note: the weights of another sharded model travel only if they change. Their copy takes {size} in each process"
 _BY_MODULE = WeakKeyDictionary[nn.Module, "ref[GatheredWeights]"]()
 
@@ -42,11 +35,17 @@ class GatheredWeights:
     Args:
         exchanges: for each of FSDP's groups, the exchange among the processes that share it.
         baseline: counts the bytes that FSDP's own all-gathers would send.
-        is_trained: if not, every change is sent exactly.
+        is_trained: if not, the first gather says what the copy takes.
+        autocast_dtype: if autocast rounds matrices to it anyway, the copy has those of float32 in it.
     """
 
     def __init__(
-        self, module: nn.Module, exchanges: Mapping[FSDPGroup, FullShard], baseline: BaselineTraffic, is_trained: bool
+        self,
+        module: nn.Module,
+        exchanges: Mapping[FSDPGroup, FullShard],
+        baseline: BaselineTraffic,
+        is_trained: bool,
+        autocast_dtype: torch.dtype | None = None,
     ) -> None:
         for fsdp_module in fsdp_modules_of(module):
             earlier = gathered_weights_of(fsdp_module)
@@ -54,166 +53,138 @@ class GatheredWeights:
                 earlier.close()
         self.baseline = baseline
         self.is_trained = is_trained
+        self.autocast_dtype = autocast_dtype
         self._undo = ExitStack()
-        self._gathers = {fsdp_group: _AllGather(self, fsdp_group, exchange) for fsdp_group, exchange in exchanges.items()}
-        self._outermost: nn.Module | None = None  # the module whose forward pass runs now
-        self._unchecked: list[_AllGather] = []  # its FSDP groups, until the first of them is gathered
-        self._module = module
+        self._groups_of = cache(fsdp_groups_of)
+        passes = {each: Passes(module, each, partial(self._parts_of, each)) for each in dict.fromkeys(exchanges.values())}
+        self._gathers = {group: _AllGather(self, group, exchange, passes[exchange]) for group, exchange in exchanges.items()}
+        for exchange in passes:
+            exchange.refuse_a_copy_without_room(self.copy_bytes)
         for fsdp_group, gather in self._gathers.items():
             self._undo.enter_context(replaced(fsdp_group, "all_gather", gather))
+            self._undo.enter_context(fsdp_group.around_gathering(gather.note_the_stream))
+        for each in passes.values():
+            each.watch(fsdp_modules_of(module), self._undo)
+            self._undo.callback(each.copy.wait)
+        refuse_a_capture = UncopiedHook(uncompiled(lambda *_: refuse_graph_capture()))
         for fsdp_module in fsdp_modules_of(module):
-            self._watch(fsdp_module)
-        watch_steps(self._before_step, self._after_step, self._undo)
+            self._undo.enter_context(fsdp_module.register_forward_pre_hook(refuse_a_capture, prepend=True))
+            _BY_MODULE[fsdp_module] = ref(self)
+            self._undo.callback(_BY_MODULE.pop, fsdp_module, None)
 
-    def _watch(self, fsdp_module: nn.Module) -> None:
-        gathers = [self._gathers[fsdp_group] for fsdp_group in fsdp_groups_of(fsdp_module) if fsdp_group in self._gathers]
-        before = UncopiedHook(uncompiled(partial(self._before_forward, gathers)))
-        self._undo.enter_context(fsdp_module.register_forward_pre_hook(before, prepend=True))  # before FSDP's
-        self._undo.enter_context(
-            fsdp_module.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)), always_call=True)
-        )
-        self._undo.enter_context(fsdp_module.register_state_dict_pre_hook(UncopiedHook(partial(_note_a_save, gathers))))  # type: ignore[no-untyped-call]
-        _BY_MODULE[fsdp_module] = ref(self)
-        self._undo.callback(_BY_MODULE.pop, fsdp_module, None)
+    def _parts_of(self, exchange: FullShard, module: nn.Module) -> list[CopiedShards]:
+        """FSDP has set all of a module's groups up by now, because it has begun to gather one."""
+        gathers = [self._gathers[fsdp_group] for fsdp_group in self._groups_of(module) if fsdp_group in self._gathers]
+        return [gather.part() for gather in gathers if gather.exchange is exchange and gather.has_a_copy]
 
     def close(self) -> None:
         """Gives FSDP its own all-gathers back, and frees the copy."""
         self._undo.close()
         self._gathers = {}
-        self._unchecked = []
 
     @property
     def copy_bytes(self) -> int:
-        """The memory that the copy takes in this process, once every FSDP group has been gathered."""
+        """The memory that the copy takes in this process."""
         return sum(gather.copy_bytes for gather in self._gathers.values())
 
-    def note_a_save(self) -> None:
-        _note_a_save(self._gathers.values())
-
-    # --- passes --------------------------------------------------------------------------------------------------------
-
-    def _before_forward(self, gathers: list["_AllGather"], fsdp_module: nn.Module, _: Any) -> None:
-        refuse_graph_capture()
-        begins_a_pass = self._outermost is None or fsdp_module is self._module  # an interrupted pass has had no end
-        if begins_a_pass and not _is_in_backward():
-            self._outermost = fsdp_module
-            self._unchecked = gathers
-
-    def _after_forward(self, fsdp_module: nn.Module, *_: Any) -> None:
-        if fsdp_module is self._outermost:
-            self._outermost = None
-
-    def check_before(self, gather: "_AllGather") -> None:
-        """Looks for changes, once in a forward pass, and in each ``unshard()`` outside one. Backward keeps forward's weights."""
-        if _is_in_backward():
-            return
-        gathers = [gather] if self._outermost is None else self._unchecked
-        self._unchecked = []
-        for exchange in dict.fromkeys(each.exchange for each in gathers):
-            exchange.check(each.weights for each in gathers if each.exchange is exchange and each.weights is not None)
-
-    # --- steps ---------------------------------------------------------------------------------------------------------
-
-    def _before_step(self, optimizer: Optimizer) -> None:
-        for weights, indices in self._stepped_by(optimizer):
-            weights.before_step(indices)
-
-    def _after_step(self, optimizer: Optimizer) -> None:
-        self._outermost = None
-        for weights, indices in self._stepped_by(optimizer):
-            weights.after_step(indices)
-
-    def _stepped_by(self, optimizer: Optimizer) -> Iterable[tuple[WeightCopy, list[int]]]:
-        stepped = stepped_ids(optimizer)
+    @property
+    def trained_entries(self) -> Counter[torch.dtype]:
+        """The entries of this process's trained shards, by the dtype in which they travel."""
+        entries = Counter[torch.dtype]()
         for fsdp_group, gather in self._gathers.items():
-            indices = [index for index, each in enumerate(fsdp_group.parameters) if id(each.sharded) in stepped]
-            if indices and gather.weights is not None:
-                yield gather.weights, indices
+            for parameter, each in zip(fsdp_group.parameters, gather.formats(), strict=True):
+                entries[each.kept] += each.numel * parameter.sharded.requires_grad
+        return entries
 
 
 class _AllGather:
     """Replaces FSDP's object for one group's all-gather. FSDP calls :meth:`allocate`, and then the object itself."""
 
-    weights: WeightCopy | None = None
+    _part: CopiedShards | None = None
+    _proven: tuple[torch.dtype, int] | None = None  # the dtype and the length of FSDP's input
+    _callers_stream: Any
 
-    def __init__(self, gathered: GatheredWeights, fsdp_group: FSDPGroup, exchange: FullShard) -> None:
+    def __init__(self, gathered: GatheredWeights, fsdp_group: FSDPGroup, exchange: FullShard, passes: Passes) -> None:
         self.exchange = exchange
         self._gathered = gathered
         self._fsdp_group = fsdp_group
+        self._passes = passes
         self._original = fsdp_group.all_gather
+        self._streams = torch.get_device_module(exchange.world.device)
+        self._is_plain = fsdp.gathers_plain_tensors(fsdp_group)
+        self.has_a_copy = exchange.keeps_a_copy and self._is_plain
 
-    def _row(self) -> RowOfShards:
-        parameters = self._fsdp_group.parameters
-        dtypes = [each.gathered_dtype for each in parameters]
-        return fsdp.row_of(parameters, [str(index) for index in range(len(parameters))], dtypes, self.exchange.world.size)
+    def formats(self) -> list[ShardFormat]:
+        return [ShardFormat(p.padded_size.numel(), p.gathered_dtype, self._kept_dtype(p)) for p in self._fsdp_group.parameters]
 
-    def _shards(self) -> list[Tensor]:
-        return [each.flat_shard for each in self._fsdp_group.parameters]
+    def _kept_dtype(self, parameter: ShardedParameter) -> torch.dtype:
+        is_rounded = parameter.gathered_dtype == torch.float32 and len(parameter.padded_size) > 1
+        return (self._gathered.autocast_dtype if is_rounded else None) or parameter.gathered_dtype
 
     @property
     def copy_bytes(self) -> int:
-        has_a_copy = self.exchange.keeps_a_copy and fsdp.gathers_plain_tensors(self._fsdp_group)
-        return self.exchange.hosts.num_hosts * sum(shard.nbytes for shard in self._row()) if has_a_copy else 0
+        return self.exchange.hosts.num_hosts * sum(each.kept_bytes for each in self.formats()) * self.has_a_copy
+
+    def part(self) -> CopiedShards:
+        if self._part is None:
+            parameters = self._fsdp_group.parameters
+            self._part = CopiedShards(self.exchange.hosts, self.formats(), lambda index: parameters[index].flat_shard)
+        return self._part
+
+    def note_the_stream(self, unshard: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """In backward, FSDP's stream for gathers does not wait for the one on which the program writes."""
+        self._callers_stream = self._streams.current_stream()
+        unshard(*args, **kwargs)
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        if group is not self._fsdp_group.process_group:  # reshard_after_forward has left the weights in a smaller group
-            return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         exchange = self.exchange
-        self._gathered.check_before(self)
-        if not fsdp.gathers_plain_tensors(self._fsdp_group):
+        if not self._is_plain:
             exchange.log_once("note: weights of a tensor subclass, such as torchao's, keep FSDP's own all-gather")
+        if not self._is_plain or group is not self._fsdp_group.process_group:  # reshard_after_forward may name a smaller group
             return self._original(output_tensor=output_tensor, input_tensor=input_tensor, group=group, async_op=async_op)
         # FSDP's ring leaves each host once.
         self._gathered.baseline.num_bytes += all_to_all_wire_bytes(output_tensor.nbytes, group.size())
-        if self.weights is None or self.weights.nbytes != input_tensor.nbytes:
+        if self._proven != (input_tensor.dtype, len(input_tensor)):
             with ending_with_the_message():
-                self.weights = self._new_weights(input_tensor, group)
-        exchange.all_gather_(self.weights, output_tensor.view(group.size(), -1), input_tensor)
+                self._prove(input_tensor, group)
+        rows = self._rows_of_the_copy() if self.has_a_copy else exchange.whole_rows(input_tensor.view(torch.uint8))
+        exchange.gather_inside_(output_tensor.view(torch.uint8).view(group.size(), -1), rows)
         return None
 
-    def _new_weights(self, own: Tensor, group: Any) -> WeightCopy:
+    def _rows_of_the_copy(self) -> Tensor:
+        with self._streams.stream(self._callers_stream):
+            part = self.part()
+            self._passes.before_gathering([part])
+        self._passes.copy.refresh(part)
+        return part.bytes_of(range(len(part.formats)))
+
+    def _prove(self, own: Tensor, group: Any) -> None:
         exchange = self.exchange
         if not self._gathered.is_trained:
             exchange.log_once(OTHER_MODEL.format(size=readable_bytes(self._gathered.copy_bytes)))
-        rows = [self._row()] * exchange.hosts.num_hosts
-        weights = exchange.weight_copy(rows, self._shards, is_exact=not self._gathered.is_trained)
-        what = "" if self._has_the_layout(weights, own) else "it lays out the shards in a way that disttrain does not know"
+        what = "" if self._has_the_layout(own) else "it lays out the shards in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
         if ("all-gather", own.dtype) not in exchange.proven:
             prove_all_gather(exchange, own, partial(self._by_fsdp, group), fsdp.FSDP2)
             exchange.proven.add(("all-gather", own.dtype))
-        return weights
+        if self._part is not None and self._part.formats != self.formats():  # the program has converted the model
+            self._passes.copy.wait()
+            self._part = None
+        self._proven = (own.dtype, len(own))
 
     def _by_fsdp(self, group: Any, output: Tensor, own: Tensor) -> None:
         default_all_gather()(output_tensor=output, input_tensor=own, group=group)
 
-    def _has_the_layout(self, weights: WeightCopy, own: Tensor) -> bool:
-        """Returns whether FSDP's input begins each shard where we expect it, with the tensor that we watch."""
-        if weights.nbytes != own.nbytes:
-            return False
-        expected = []
-        found = []
-        for shard, parameter, offset in zip(weights.shards, self._fsdp_group.parameters, weights.offsets, strict=True):
-            beginning = parameter.flat_shard[: min(COMPARED_ENTRIES, parameter.entries_before_padding)]
-            expected.append(beginning.to(own.device, shard.dtype).view(torch.uint8))
-            found.append(own.view(torch.uint8)[offset : offset + len(expected[-1])])
-        return not (torch.cat(expected) != torch.cat(found)).any()
+    def _has_the_layout(self, own: Tensor) -> bool:
+        """Returns whether FSDP's input has the very bytes of the shards that we read."""
+        shards = [each.flat_shard.to(own.device, each.gathered_dtype).view(torch.uint8) for each in self._fsdp_group.parameters]
+        return torch.equal(torch.cat(shards), own.view(torch.uint8))
 
 
 def gathered_weights_of(module: nn.Module) -> GatheredWeights | None:
     """Returns the object that has replaced a sharded module's all-gathers, if there is one."""
     gathered = _BY_MODULE.get(module)
     return None if gathered is None else gathered()
-
-
-def _note_a_save(gathers: Iterable[_AllGather], *_: Any) -> None:
-    for gather in gathers:
-        if gather.weights is not None:
-            gather.weights.note_a_save()
-
-
-def _is_in_backward() -> bool:
-    return torch._C._current_graph_task_id() >= 0

@@ -1,14 +1,16 @@
 """The two collectives of a full shard, for a route that takes them from a sharding library.
 
-The library gathers and reduces some parameters together, such as a layer's. For each such set, a route makes a ``WeightCopy`` and
-a ``GradientBucket``. It calls :meth:`FullShard.check` before a pass, :meth:`FullShard.all_gather_` for each copy, and
-:meth:`FullShard.reduce_scatter_` for each bucket.
+The library reduces some parameters together, such as a layer's. For each such set, a route makes a ``GradientBucket``, and calls
+:meth:`FullShard.reduce_scatter_`. For an all-gather, it takes rows from the copy of `weights.py`, and calls
+:meth:`FullShard.gather_inside_`.
 
-On a CPU, all of these block. On a GPU, only ``check`` synchronizes. The two collectives are queued on the caller's stream
-(``Lane.run``), so they overlap with computing wherever the library's own would.
+On a CPU, both block. On a GPU, they are queued on the caller's stream (``Lane.run``), so they overlap with computing wherever the
+library's own would.
 """
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import lru_cache, partial
 
@@ -17,6 +19,7 @@ from torch import Tensor
 
 from disttrain.compression import Cast, Compressor, NoFeedback, RowColumn
 from disttrain.compression.compressed_mean import CompressedMeanConfig
+from disttrain.compression.exact.sizes import range_of_bits
 from disttrain.compression.grouped_mean import Packing, packing_for
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.tiles.compressor import RowColumnInTiles
@@ -24,29 +27,37 @@ from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.core.tensors import copy_each_
+from disttrain.core.versions import migration
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
+from disttrain.strategies.full_shard.changes import gather_whole
 from disttrain.strategies.full_shard.gradients import GradientBucket
 from disttrain.strategies.full_shard.hosts import HostGroups
 from disttrain.strategies.full_shard.messages import Planner, RowOfShards, plan_messages
-from disttrain.strategies.full_shard.weights import WeightCopy
-from disttrain.worlds.process.memory import installed_bytes
+from disttrain.worlds.process.memory import available_bytes, installed_bytes
 from disttrain.worlds.same_start import logs_for_host
+from disttrain.worlds.traffic import all_to_all_wire_bytes
 from disttrain.worlds.world import World
 
 PLANS = 256
 """The number of plans that are kept. A model's equal layers share one."""
-CHANGES_TO_NOTICE = 8
-NOTICEABLE_SHARE = 0.1
-"""A loop is told of exact transfers after so many changes of the weights, if they concern this share of a model's bytes."""
 STATE_BYTES = 16
 """The assumed bytes for each entry of an own shard: weight, gradient and AdamW's state in float32."""
 SHARE_FOR_STATE = 0.5
 """Sums wait for a step's last pass only if they fit into this share of a device's memory, beside the copy and that state."""
-FORCED = (
-    "in most steps, the loop changes weights outside the optimizer's step, or asks for a state dict. These weights then travel "
-    "exactly: {forced} from this host in a step, in place of {usual}. Where you can, do that less often, or move the change into "
-    "a hook of the optimizer's step"
+SMALL_GROUPS = (
+    "{cause}. The processes that average their gradients first, and that share a copy of the weights, must be equal groups of "
+    "consecutive ranks. So each group has only {per_host}. A host then sends up to {factor} times the bytes, and a copy takes up "
+    "to {factor} times the memory in each process. Give all hosts equally many processes, with consecutive ranks"
 )
+NO_ROOM = (
+    "the copy of the weights needs {needed} in each process, because groups of {per_host} share one, and a device has no room "
+    "for that: {cure}, or set strategy.weight_bits=no_copy"
+)
+IN_FLOAT32 = (
+    "note: the weights are gathered in float32, so a step's change takes {wide} bits for each, depending on the learning rate. "
+    "In bfloat16 it would take {narrow}, and the gathered weights half the memory: {cure}"
+)
+HOW_WEIGHTS_TRAVEL = "the weights' changes travel without loss"
 EACH_PASS = "note: the loop accumulates gradients, and each pass sends them between the hosts, because {reason}"
 
 
@@ -74,7 +85,6 @@ class FullShard:
         self.config = config
         self.hosts = HostGroups(world, processes_per_host(world, config))
         self.plan: Planner = lru_cache(PLANS)(plan_messages)
-        self.weight_compressor = compressor_of_weights(config)
         self.keeps_a_copy = config.weight_bits != "no_copy"
         self._gradient_config = compression_of_gradients(config)
         self.proven: set[Hashable] = set()
@@ -83,6 +93,15 @@ class FullShard:
         self._deferring: dict[GradientBucket, None] = {}  # the buckets whose sums wait, in the order of their first pass
         self._restored: dict[str, Tensor] = {}  # the saved states of buckets that have not been reduced yet
         self._logged: set[str] = set()
+        self._weight_bytes = 0  # the changes that a host has sent since the last call of `cast_bytes`
+        self._has_small_groups = config.group_size is None and self.hosts.per_host < max(world.hosts.sizes, default=0)
+        if self._has_small_groups:
+            self._warn_of_small_groups()
+
+    def _warn_of_small_groups(self) -> None:
+        sizes = sorted(set(self.world.hosts.sizes), reverse=True)
+        cause = f"the hosts have {' and '.join(map(str, sizes))} processes" if sizes[1:] else "a host's ranks are not consecutive"
+        self.warn(SMALL_GROUPS.format(cause=cause, per_host=self.hosts.per_host, factor=sizes[0] // self.hosts.per_host))
 
     # --- gradients -----------------------------------------------------------------------------------------------------
 
@@ -99,9 +118,10 @@ class FullShard:
         self._gradients = {name: each for name, each in self._gradients.items() if each not in replaced}
         if any(each.states for each in replaced):
             self.log_once("note: other parameters are reduced together now, so their error feedback begins anew")
-        bucket = GradientBucket(self.hosts, rows, self._gradient_config, self.plan, like, self._seed)
+        new_bucket = partial(GradientBucket, self.hosts, rows, self._gradient_config, self.plan, like, self._seed)
+        bucket = new_bucket()
         self._gradients |= dict.fromkeys((shard.name for shard in shards), bucket)
-        self._restore(bucket)
+        self._restore(bucket, new_bucket)
         return bucket
 
     def reduce_scatter_(
@@ -186,51 +206,37 @@ class FullShard:
 
     # --- weights -------------------------------------------------------------------------------------------------------
 
-    def weight_copy(
-        self, rows: Sequence[RowOfShards], read: Callable[[], Sequence[Tensor]], is_exact: bool = False
-    ) -> WeightCopy:
-        """Returns a new copy. ``read`` returns this process's shards, and ``is_exact`` overrides the setting of bits."""
-        return WeightCopy(self.hosts, rows, read, None if is_exact else self.weight_compressor, self.plan)
+    def refuse_a_copy_without_room(self, copy_bytes: int) -> None:
+        """Raises a UserError in all processes if the copy alone exceeds the free memory of any."""
+        device = self.world.device
+        sharers = 1 if device.type == "cuda" else max(1, self.world.hosts.workers_here)
+        if self.hosts.in_any_process(copy_bytes * sharers > available_bytes(device)):
+            cure = "give all hosts equally many processes" if self._has_small_groups else "use more GPUs in each host"
+            raise UserError(NO_ROOM.format(needed=readable_bytes(copy_bytes), per_host=self.hosts.per_host, cure=cure))
 
-    def check(self, copies: Iterable[WeightCopy]) -> None:
-        """Lets all processes agree on the shards that have changed in any. It waits for a GPU, once for all ``copies``."""
-        copied = [weights for weights in copies if weights.copy is not None]
-        if not copied:
-            return
-        flags = [weights.find_writes() for weights in copied]
-        written = torch.cat([each.to(flags[0].device) for each in flags]).cpu().split([len(each) for each in flags])
-        needs = [weights.needs(each.tolist()) for weights, each in zip(copied, written, strict=True)]
-        agreed = self.hosts.largest(torch.tensor([need for each in needs for need in each], dtype=torch.uint8, device="cpu"))
-        for weights, each in zip(copied, agreed.split([len(each) for each in needs]), strict=True):
-            weights.agree(each.tolist())
-        self._warn_of_forced_transfers(copied)
+    def note_float32(self, entries_by_dtype: Counter[torch.dtype], cure: str) -> None:
+        """Says once what bfloat16 would save, if most trained weights travel in float32."""
+        if 2 * entries_by_dtype[torch.float32] > entries_by_dtype.total() and self.keeps_a_copy:
+            self.log_once(IN_FLOAT32.format(wide=range_of_bits(torch.float32), narrow=range_of_bits(torch.bfloat16), cure=cure))
 
-    def _warn_of_forced_transfers(self, copies: Sequence[WeightCopy]) -> None:
-        forced = [each for each in copies if each.num_changes >= CHANGES_TO_NOTICE and 2 * each.num_forced > each.num_changes]
-        row_bytes = sum(each.forced_bytes / each.num_changes for each in forced)
-        if FORCED in self._logged or row_bytes < max(1, NOTICEABLE_SHARE * sum(weights.nbytes for weights in copies)):
-            return
-        self._logged.add(FORCED)
-        assert self.weight_compressor is not None
-        from_a_host = row_bytes * self.hosts.per_host * (self.hosts.num_hosts - 1)
-        usual = from_a_host * self.weight_compressor.bits / (8 * forced[0].shards[0].dtype.itemsize)
-        if logs_for_host(self.world):
-            logger.warning(FORCED.format(forced=readable_bytes(round(from_a_host)), usual=readable_bytes(round(usual))))
+    def count_changes(self, num_bytes: Tensor) -> None:
+        """Counts the ``num_bytes [H, G]`` that each process is about to send to each of its peers. They differ inside a host."""
+        hosts = self.world.hosts
+        self._weight_bytes += int(num_bytes[self.hosts.host].sum()) * (self.hosts.num_hosts - 1)
+        if hosts.are_several:
+            is_here = num_bytes.new_tensor(hosts.numbers).view(num_bytes.shape) == hosts.own
+            peers_elsewhere = (~is_here).sum(0)
+            self.world.traffic.add_between_hosts(hosts.copies * int((num_bytes * is_here * peers_elsewhere).sum()))
 
-    def refresh(self, weights: WeightCopy, own: Callable[[], Tensor]) -> Tensor:
-        """Returns the copy's bytes ``[H, nbytes]``, up to date as of the last :meth:`check`. ``own`` returns this row's bytes."""
-        weights.allocate(self.world.device, watches=self.keeps_a_copy)
-        if weights.is_stale:
-            self.hosts.across.run(partial(weights.refresh, own()))
-        copy = weights.copy
-        assert copy is not None
-        if not self.keeps_a_copy:
-            weights.release()
-        return copy
+    def cast_bytes(self, entries: int) -> int:
+        """Returns what a host would send under ddp_cast for so many gradients, and for the weights since the last call."""
+        weight_bytes, self._weight_bytes = self._weight_bytes, 0
+        return all_to_all_wire_bytes(2 * entries, self.hosts.num_hosts) + weight_bytes
 
-    def all_gather_(self, weights: WeightCopy, buffer: Tensor, own: Tensor) -> None:
-        """Fills ``buffer [N, n]`` with all processes' shards, as the copy has them. ``own [n]`` may be a row of the buffer."""
-        self.gather_inside_(buffer.view(torch.uint8), self.refresh(weights, lambda: own.view(torch.uint8)))
+    def whole_rows(self, own: Tensor) -> Tensor:
+        """Returns the ``own [n]`` of all processes that this one handles, as ``[H, n]``, without a copy of the weights."""
+        rows: Tensor = self.hosts.across.run(partial(gather_whole, self.hosts, own))
+        return rows
 
     def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
         """Fills ``buffer [N, n]`` with the ``rows [H, n]`` of this host's processes. Both are bytes."""
@@ -267,22 +273,27 @@ class FullShard:
         return f" in process {self.world.rank} of {self.hosts.num_hosts} x {self.hosts.per_host}"
 
     def _named_states(self, bucket: GradientBucket) -> dict[str, Tensor]:
-        return {f"{kind} of {bucket.shards[0].name}{self._process}": state for kind, state in bucket.states.items()}
+        return {f"{kind} for {bucket.shards[0].name}{self._process}": state for kind, state in bucket.states.items()}
 
-    def _restore(self, bucket: GradientBucket) -> None:
-        live = self._named_states(bucket)
-        suffix = f" of {bucket.shards[0].name}{self._process}"
-        saved = {name: self._restored.pop(name) for name in list(self._restored) if name.endswith(suffix)}
-        if {name: state.shape for name, state in saved.items()} == {name: state.shape for name, state in live.items()}:
-            copy_each_(list(live.values()), [saved[name] for name in live])
+    def _take_saved(self, suffix: str) -> dict[str, Tensor]:
+        return {name.removesuffix(suffix): self._restored.pop(name) for name in list(self._restored) if name.endswith(suffix)}
+
+    def _restore(self, bucket: GradientBucket, new_bucket: Callable[..., GradientBucket]) -> None:
+        live = bucket.states
+        place = f"{bucket.shards[0].name}{self._process}"
+        saved = self._take_saved(f" for {place}")
+        if of_0_5 := self._take_saved(f" of {place}"):
+            saved = migration("shard_tiles").in_todays_tiles(of_0_5, bucket, new_bucket)
+        if {kind: state.shape for kind, state in saved.items()} == {kind: state.shape for kind, state in live.items()}:
+            copy_each_(list(live.values()), [saved[kind] for kind in live])
         elif saved:
             self.log_once("note: the checkpoint's error feedback is of another strategy or model, so it begins anew")
 
     def description(self, copy_bytes: int) -> str:
         """Says what travels between the hosts, and what a process needs for its part of the copy."""
-        weights = "weights travel exactly in every gather, because no copy of them is kept"
+        weights = "weights travel whole in every gather, because no copy of them is kept"
         if self.keeps_a_copy:
-            weights = (f"{self.how_weights_travel}. Their copy takes {readable_bytes(copy_bytes)} in each process; "
+            weights = (f"{HOW_WEIGHTS_TRAVEL}. Their copy takes {readable_bytes(copy_bytes)} in each process; "
                        "strategy.weight_bits=no_copy saves that memory")  # fmt: skip
         return f"the model stays sharded over {self.how_gradients_travel}, and {weights}"
 
@@ -293,23 +304,16 @@ class FullShard:
         how = f"in {self.config.dtype}" if isinstance(self.config, DDPCastConfig) else _in_bits(self._gradient_config.compressor)
         if self.keeps_errors:
             how += f" with error feedback ({self._gradient_config.feedback.name})"
-        kind = "hosts" if self.world.hosts.are_several and self.world.hosts.workers_here == hosts.per_host else "groups"
+        kind = "hosts" if len(self.world.hosts.sizes) == hosts.num_hosts else "groups"
         return f"{self.world.size} processes in {hosts.num_hosts} {kind}. Between those, gradients travel {how}"
 
-    @property
-    def how_weights_travel(self) -> str:
-        how = "exactly" if self.weight_compressor is None else f"as differences {_in_bits(self.weight_compressor)}"
-        return f"weights travel once in a step, {how}"
-
-    def log_once(self, text: str) -> None:
+    def log_once(self, text: str, level: int = logging.INFO) -> None:
         if text not in self._logged and logs_for_host(self.world):
-            logger.info("%s", text)
+            logger.log(level, "%s", text)
         self._logged.add(text)
 
-
-def compressor_of_weights(config: InGroupsConfig) -> RowColumnInTiles | None:
-    """Returns the compressor for the weights' differences; None if weights travel exactly."""
-    return RowColumnInTiles(bits=config.weight_bits) if isinstance(config.weight_bits, int) else None
+    def warn(self, text: str) -> None:
+        self.log_once(text, logging.WARNING)
 
 
 def compression_of_gradients(config: InGroupsConfig) -> CompressedMeanConfig:

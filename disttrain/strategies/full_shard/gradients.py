@@ -60,10 +60,18 @@ class GradientBucket:
     Args:
         rows: the shards of each process that ``hosts.peer_ranks`` lists.
         like: gives the gradients' dtype and device.
+        fits_shards: as for ``plan_messages``.
     """
 
     def __init__(
-        self, hosts: HostGroups, rows: Sequence[RowOfShards], config: CompressedMeanConfig, plan: Planner, like: Tensor, seed: int
+        self,
+        hosts: HostGroups,
+        rows: Sequence[RowOfShards],
+        config: CompressedMeanConfig,
+        plan: Planner,
+        like: Tensor,
+        seed: int,
+        fits_shards: bool = True,
     ) -> None:
         self._hosts = hosts
         self.shards = rows[hosts.host]
@@ -71,20 +79,21 @@ class GradientBucket:
         self._columns = dict(zip((shard.name for shard in self.shards), _slices_of(self.shards), strict=True))
         self._numel = sum(shard.numel for shard in self.shards)
         ranges = tuple(tuple(ShardRange.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
-        self._messages = plan(ranges, config.compressor)
-        self._params = _params_of(self._messages)
+        self.messages = plan(ranges, config.compressor, fits_shards)
+        self._params = _params_of(self.messages)
         params = tuple(param for message in self._params for param in message)
         self._mean = _MeanOverHosts(config, hosts)
         seed += zlib.crc32(f"{self.shards[0].name} from {hosts.peer_ranks[hosts.host]}".encode())
         layout = Layout(params, sum(param.numel for param in params))
-        self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=Gather(config.compressor))
+        exchange = Gather(config.compressor, in_any_order=True)
+        self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=exchange)
         self._prepare_kernels(like)
         self._deferred: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
         self._deferred_names: set[str] = set()
 
     def _prepare_kernels(self, like: Tensor) -> None:
         rule = self._mean.feedback
-        geometries = [geometry for message in self._messages for stack in message for geometry in stack.geometries]
+        geometries = [geometry for message in self.messages for stack in message for geometry in stack.geometries]
         if isinstance(rule, CompactEF14):
             geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
         on_gpu.prepare(like.device, geometries, like.dtype, rule.local if rule.recurrence is not None else ())
@@ -106,7 +115,7 @@ class GradientBucket:
         hosts = self._hosts
         mean = self._mean
         is_compressed = int(mean.exchanges) >= self._warmup_steps
-        for message, params in zip(self._messages, self._params, strict=True):
+        for message, params in zip(self.messages, self._params, strict=True):
             vectors = [stack.read(others, hosts.other_hosts).to(mean.dtype) for stack in message]
             if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
                 torch._foreach_div_(vectors, loss_scale)

@@ -4,12 +4,17 @@ There are H hosts of G processes, and N = H · G. A library's buffer ``[N, n]`` 
 process with local rank g handles the H rows of the processes with local rank g, one on each host.
 """
 
+from collections.abc import Iterator
+
 import torch
 from torch import Tensor
 
 from disttrain.worlds.group_lanes import in_groups
 from disttrain.worlds.torch_world import TorchLane
 from disttrain.worlds.world import World
+
+STAGED_BYTES = 2**28
+"""Inside a host, one collective takes the rows of as many hosts as fit into so many bytes. Their copy needs that memory."""
 
 
 class HostGroups:
@@ -24,9 +29,11 @@ class HostGroups:
     def __init__(self, world: World, per_host: int) -> None:
         group_lanes = in_groups(world, per_host, num_parts=per_host, in_step=True)  # used in every step, so by nccl
         [inside] = group_lanes.inside
+        [across] = group_lanes.across.values()
         assert isinstance(inside, TorchLane)
+        assert isinstance(across, TorchLane)
         self.inside = inside
-        [self.across] = group_lanes.across.values()
+        self.across = across
         self.per_host = per_host
         self.num_hosts = world.size // per_host
         self.host, self.local_rank = divmod(world.rank, per_host)
@@ -50,11 +57,17 @@ class HostGroups:
             buffer.mul_(factor)
             factor = 1.0
         others = buffer[: self.num_hosts - 1]
-        sums = [*others[: self.host], own, *others[self.host :]]
-        for total, rows in zip(sums, buffer.split(self.per_host), strict=True):
+        for hosts, by_local_rank in self._in_batches(buffer):
+            staged = by_local_rank if len(hosts) == 1 else by_local_rank.clone(memory_format=torch.contiguous_format)
+            sums = staged[self.local_rank]
             if self.per_host > 1:
-                self.inside.scatter_sum_into_(rows[self.local_rank], rows)
-            torch.mul(rows[self.local_rank], factor, out=total)
+                self.inside.scatter_sum_into_(sums.view(-1), staged.view(self.per_host, -1))
+            before = others[hosts.start : min(hosts.stop, self.host)]
+            after = others[max(hosts.start - 1, self.host) : hosts.stop - 1]
+            totals = [before, own[None][: self.host in hosts], after]
+            for total, part in zip(totals, sums.split([len(each) for each in totals]), strict=True):
+                if len(total):
+                    torch.mul(part.view(-1), factor, out=total.view(-1))  # they may be the same memory
         return others
 
     def gather_inside_(self, buffer: Tensor, rows: Tensor) -> None:
@@ -62,8 +75,22 @@ class HostGroups:
         if self.per_host == 1:
             buffer.copy_(rows)
             return
-        for of_a_host, row in zip(buffer.split(self.per_host), rows, strict=True):
-            self.inside.gather_into_(of_a_host, row)
+        for hosts, by_local_rank in self._in_batches(buffer):
+            staged = by_local_rank if len(hosts) == 1 else by_local_rank.new_empty(by_local_rank.shape)
+            self.inside.gather_into_(staged.view(self.per_host, -1), rows[hosts.start : hosts.stop].contiguous().view(-1))
+            if staged is not by_local_rank:
+                by_local_rank.copy_(staged)
+
+    def _in_batches(self, buffer: Tensor) -> Iterator[tuple[range, Tensor]]:
+        """Yields k hosts at a time, and a view ``[G, k, n]`` of their rows. A collective can use that only if k is 1.
+
+        So the launches follow the bytes of a buffer, and not the number of hosts.
+        """
+        by_host = buffer.unflatten(0, (self.num_hosts, self.per_host))
+        size = max(1, STAGED_BYTES * self.num_hosts // max(1, buffer.nbytes))
+        for first in range(0, self.num_hosts, size):
+            hosts = range(first, min(first + size, self.num_hosts))
+            yield hosts, by_host[hosts.start : hosts.stop].transpose(0, 1)
 
     def all_to_all(self, rows: Tensor) -> Tensor:
         """Sends each other host its row of ``rows [H - 1, b]``, and returns the rows that they have for this process."""
@@ -78,12 +105,11 @@ class HostGroups:
             return rows[:-1]
         return torch.cat([rows[: self.host], rows[self.host + 1 :]])
 
-    def largest(self, values: Tensor) -> Tensor:
-        """Returns the maximum of a few ``values [k]`` over all processes."""
-        for lane in (self.inside, self.across):
-            if lane.size > 1:
-                values = lane.gather(values[None])[0].amax(0)
-        return values
+    def gather_from_all(self, values: Tensor) -> Tensor:
+        """Returns a few ``values [k]`` of all processes, as ``[H, G, k]``."""
+        of_the_peers = self.across.gather(values[None])
+        everybodys = self.inside.gather(of_the_peers)[0] if self.per_host > 1 else of_the_peers
+        return everybodys.transpose(0, 1)
 
     def in_any_process(self, is_true: bool) -> bool:
-        return bool(self.largest(torch.tensor([is_true], dtype=torch.uint8, device="cpu")))
+        return bool(self.gather_from_all(torch.tensor([is_true], dtype=torch.uint8, device="cpu")).any())

@@ -5,25 +5,32 @@ all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows 
 all the same, so that one collective carries them, and one call compresses them. In a message, each ``Stack`` fuses many shards
 into one tensor for the compressor.
 
+A shard may have only a few rows of its matrix. Unlike columns would then share a tile's scales, and Adam would magnify the error
+of the small ones. So each shard gets tiles of its own height, if all rows have it and whole tiles fill its width. That costs a
+byte for each column of a shard. Other shards share one shape of tiles.
+
 The plan follows from the shapes alone. Saved error feedback is laid out by it, so a change to it changes the format of
 checkpoints.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache
 from itertools import pairwise, zip_longest
+from math import gcd
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import Cast, Compressor, Identity, ceil_div
-from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
+from disttrain.compression.row_column.scattered import MOST_TENSORS
 from disttrain.compression.stacks import Segment, Stack
 from disttrain.compression.tiles.compressor import RowColumnInTiles
 from disttrain.compression.tiles.plan import columns_of, divided
 from disttrain.compression.tiles.shapes import MatrixSize, TileShape, tile_shape_for
-from disttrain.compression.tiles.stack import TileStack
+from disttrain.compression.tiles.stack import JoinedTileStacks, TileStack
 from disttrain.core.batching import in_batches
 from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.parts import as_matrix
@@ -66,6 +73,11 @@ class ShardRange(NamedTuple):
     def of(cls, shard: Shard, offset: int) -> "ShardRange":
         return cls(offset, shard.numel, shard.shape, min(shard.numel, -shard.start % (columns_of(shard.shape) or 1)))
 
+    @property
+    def in_whole_rows(self) -> int:
+        """The number of entries that fill rows, if those begin with the shard."""
+        return self.numel - self.numel % columns_of(self.shape)
+
 
 ShardRanges = tuple[ShardRange, ...]
 
@@ -75,6 +87,7 @@ class StackPerHost:
     """One stack for each host's row, all of one shape, so that one call compresses them."""
 
     stacks: tuple[Stack, ...]
+    _joined_stacks: dict[tuple[int, ...], Stack | None] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -89,6 +102,8 @@ class StackPerHost:
         """Returns the stacks ``[L, entries]`` of ``rows [L, n]``, which are for these L ``hosts``. The result may be a view."""
         if self._are_alike(hosts):
             return self.stacks[hosts[0]].read({ROW.name: rows})
+        if (joined := self._joined(tuple(hosts))) is not None:
+            return joined.read({str(host): row for host, row in zip(hosts, rows.split(1), strict=True)}).view(len(hosts), -1)
         return torch.cat([self.stacks[host].read({ROW.name: row}) for host, row in zip(hosts, rows.split(1), strict=True)])
 
     def write(self, rows: Tensor, hosts: Sequence[int], stacks: Tensor) -> None:
@@ -99,18 +114,31 @@ class StackPerHost:
         for host, row, stack in zip(hosts, rows.split(1), stacks.split(1), strict=True):
             self.stacks[host].write({ROW.name: row}, stack)
 
+    def _joined(self, hosts: tuple[int, ...]) -> Stack | None:
+        """Returns one stack for rows that are named by their hosts; None unless all have tiles."""
+        if hosts not in self._joined_stacks:
+            members = [_of_a_host(stack, host) for host in hosts if isinstance(stack := self.stacks[host], TileStack)]
+            can_join = len(members) == len(hosts) and sum(len(each.segments) for each in members) <= MOST_TENSORS
+            self._joined_stacks[hosts] = JoinedTileStacks.of(members) if can_join else None
+        return self._joined_stacks[hosts]
+
     def _are_alike(self, hosts: Sequence[int]) -> bool:
         return all(self.stacks[host] is self.stacks[hosts[0]] for host in hosts)
+
+
+def _of_a_host(stack: TileStack, host: int) -> TileStack:
+    row = ParameterSlice(str(host), (), 0)
+    return TileStack(tuple(segment._replace(param=row) for segment in stack.segments), stack.shape, stack.columns, stack.bits)
 
 
 Message = list[StackPerHost]
 
 
-def plan_messages(rows: tuple[ShardRanges, ...], compressor: Compressor) -> list[Message]:
-    """Returns the messages for some ranges of each host's row."""
+def plan_messages(rows: tuple[ShardRanges, ...], compressor: Compressor, fits_shards: bool = True) -> list[Message]:
+    """Returns the messages for some ranges of each host's row. Unless it ``fits_shards``, a message has one shape of tiles."""
     most = max(1, MOST_ENTRIES // len(rows))
     if isinstance(compressor, RowColumnInTiles):
-        return _in_tiles(rows, most, compressor.bits)
+        return _in_tiles(rows, most, compressor.bits, fits_shards)
     joins = isinstance(compressor, Cast | Identity)
     per_host = [StackPerHost((stack,) * len(rows)) for stack in _by_parameter(rows, most, joins)]
     return list(in_batches(per_host, lambda each: each.stacks[0].numel, most // 2))
@@ -136,12 +164,16 @@ class _Matrix(NamedTuple):
     size: MatrixSize
 
 
-def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int) -> list[Message]:
+def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int, fits_shards: bool) -> list[Message]:
     """Puts the matrices into tiles. What is too small for those travels with the last message, in 16 bits."""
     distinct = list(dict.fromkeys(rows))
-    by_message = {row: _matrices_by_message(row, most) for row in distinct}
-    small = {row: _small_segments(row) for row in distinct}
-    messages: list[Message] = []
+    tiles = _own_tiles(distinct) if fits_shards else {}
+    fitted = [(each, tiles[each.offset]) for each in rows[0] if each.offset in tiles and each.numel]
+    messages = [[StackPerHost((stack,) * len(rows)) for stack in stacks] for stacks in _in_own_tiles(fitted, most, bits)]
+    last_rows = [Segment(ROW, each.offset + each.in_whole_rows, each.offset + each.numel) for each, _ in fitted]
+    others = {row: tuple(each for each in row if each.offset not in tiles) for row in distinct}
+    by_message = {row: _matrices_by_message(others[row], most) for row in distinct}
+    small = {row: _small_segments(others[row]) + [each for each in last_rows if each.numel] for row in distinct}
     for of_each_row in zip_longest(*by_message.values(), fillvalue=()):
         tile = tile_shape_for([matrix.size for matrices in of_each_row for matrix in matrices], num_slices=1)
         count = max(tile.count_for([matrix.size for matrix in matrices], 1) for matrices in of_each_row)
@@ -153,10 +185,69 @@ def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int) -> list[Message
             messages.append([StackPerHost(tuple(stacks[row] for row in rows))])
     entries = max(sum(segment.numel for segment in segments) for segments in small.values())
     if entries:
-        flat = {row: Stack(tuple(segments) or (Segment(ROW, 0, 0),), (entries,)) for row, segments in small.items()}
+        shared = cache(lambda segments: Stack(segments or (Segment(ROW, 0, 0),), (entries,)))  # so that equal ones are alike
+        flat = {row: shared(tuple(segments)) for row, segments in small.items()}
         last = messages.pop() if messages else []
         messages.append([*last, StackPerHost(tuple(flat[row] for row in rows))])
     return messages
+
+
+def _own_tiles(rows: Sequence[ShardRanges]) -> dict[int, TileShape]:
+    """Returns the tile of each shard that gets its own, by the shard's offset.
+
+    A shard may begin inside a matrix's row. Its strips still have the same columns, as long as no tile's row spans two.
+    """
+    tiles = {}
+    for of_each_row in zip(*rows, strict=False):
+        first = of_each_row[0]
+        columns = columns_of(first.shape)
+        width = gcd(max(TILE_WIDTHS), columns, *(each.head for each in of_each_row))
+        is_in_all_rows = all(each._replace(head=first.head) == first for each in of_each_row)
+        if is_in_all_rows and 0 < columns <= first.numel and width in TILE_WIDTHS:
+            tiles[first.offset] = TileShape(_height_for(first.numel // columns), width)
+    return tiles
+
+
+def _height_for(num_rows: int) -> int:
+    """Returns a height that divides the rows, unless that would cost many more scales."""
+    highest = max(TILE_HEIGHTS)
+    heights = range(min(num_rows, highest), min(num_rows, highest // 2) - 1, -1)
+    return next((height for height in heights if num_rows % height == 0), highest)
+
+
+def _in_own_tiles(shards: Sequence[tuple[ShardRange, TileShape]], most: int, bits: int) -> Iterator[list[Stack]]:
+    """Yields each message's stacks, one for each shape of tiles."""
+    message: dict[TileShape, list[_Matrix]] = {}
+    room = most
+    for tile, (start, (entries, columns)) in sorted(_whole_tiles(shards)):
+        row_block = tile.height * columns
+        while entries:
+            if message and (room < row_block or len(message.get(tile, ())) == MOST_TENSORS):
+                yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+                message = {}
+                room = most
+            taken = min(entries, max(1, room // row_block) * row_block)
+            message.setdefault(tile, []).append(_Matrix(start, MatrixSize(taken, columns)))
+            start += taken
+            entries -= taken
+            room -= taken
+    if message:
+        yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+
+
+def _whole_tiles(shards: Sequence[tuple[ShardRange, TileShape]]) -> Iterator[tuple[TileShape, _Matrix]]:
+    """Yields matrices that fill their tiles. The rows that a shard's tiles leave over get lower ones."""
+    for shard, tile in shards:
+        columns = columns_of(shard.shape)
+        rest = shard.in_whole_rows % (tile.height * columns)
+        border = shard.in_whole_rows - rest
+        yield tile, _Matrix(shard.offset, MatrixSize(border, columns))
+        if rest:
+            yield tile._replace(height=rest // columns), _Matrix(shard.offset + border, MatrixSize(rest, columns))
+
+
+def _full_stack(matrices: Sequence[_Matrix], tile: TileShape, bits: int) -> Stack:
+    return _tile_stack(matrices, tile, tile.count_for([matrix.size for matrix in matrices], 1), bits)[0]
 
 
 def _small_segments(row: ShardRanges) -> list[Segment]:
@@ -196,5 +287,5 @@ def _tile_stack(matrices: Sequence[_Matrix], tile: TileShape, count: int, bits: 
     return TileStack(tuple(segments), (count, *tile), tuple(columns), bits), ends
 
 
-Planner = Callable[[tuple[ShardRanges, ...], Compressor], list[Message]]
+Planner = Callable[[tuple[ShardRanges, ...], Compressor, bool], list[Message]]
 """Does what :func:`plan_messages` does, with a cache."""

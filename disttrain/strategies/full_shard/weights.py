@@ -1,221 +1,216 @@
-"""Keeps a host's copy of some weights near the true shards, and bitwise equal to the other hosts' copies.
+"""Keeps a host's copy of a model's weights bitwise equal to the shards of all processes.
 
-After an optimizer's step, each process compresses ``shard − copy``. All hosts add the result to their copies, its own host too.
-What compression has left out stays in the difference, and is sent after the next step. So there is no other state.
-
-Any other change of a shard is sent exactly, and so is the first state after a save: a resumed run begins with an exact copy too.
+Each process compares its shards with its own row of the copy, and sends the difference without loss. So it does not matter why a
+weight has changed: by a step, a load, a clamp or a hook. The copy is never saved.
 """
 
-from collections.abc import Callable, Collection, Sequence
-from enum import IntEnum
-from itertools import accumulate
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from disttrain.compression.base import Compressor, ceil_div, is_finite
-from disttrain.compression.row_column import on_gpu
-from disttrain.core.batching import in_batches
 from disttrain.core.tensors import copy_each_, joined
+from disttrain.strategies.full_shard.changes import WHOLE, WORD_BYTES, Piece, agreed_sizes, piece_entries
+from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.hosts import HostGroups
-from disttrain.strategies.full_shard.messages import Message, Planner, RowOfShards, ShardRange, ShardRanges
-from disttrain.strategies.full_shard.writes import WriteWatch
 
-CHUNK_BYTES = 2**26
-"""An exact transfer takes about so much of a copy at a time. It needs that much temporary memory."""
-ROW_ALIGNMENT = 16
-"""Rows of bytes are padded to a multiple of this, so that they can be viewed in any dtype."""
-
-
-class Refresh(IntEnum):
-    """The transfer that a shard needs before its next use. If processes differ, the largest value counts."""
-
-    NONE = 0
-    DIFFERENCE = 1
-    EXACT = 2
+COMPARED_EVERY = 32
+"""Hosts compare the checksums of weights whenever those change, and otherwise after so many looks."""
+HAS_DIFFERED = (
+    "a host's copy of the weights has differed from their owner's, so a part of it is sent whole. The last pass may have "
+    "computed with wrong weights. The cause is faulty memory, a faulty link or a faulty kernel: if this recurs, check the hosts, "
+    "set DISTTRAIN_TRITON=0, and resume from a checkpoint"
+)
 
 
-def send_exactly_(hosts: HostGroups, copy: Tensor, own: Tensor, ranges: Sequence[slice]) -> None:
-    """Overwrites some ``ranges`` of ``copy [H, n]`` with each host's ``own [n]``."""
-    most = max(1, CHUNK_BYTES // (hosts.num_hosts * own.element_size()))
-    cut = [slice(start, min(start + most, each.stop)) for each in ranges for start in range(each.start, each.stop, most)]
-    for batch in in_batches(cut, lambda each: each.stop - each.start, most // 2):
-        gathered = hosts.across.gather(joined([own[None, each] for each in batch]))[0]
-        copy_each_([copy[:, each] for each in batch], gathered.split([each.stop - each.start for each in batch], dim=1))
+class ShardFormat(NamedTuple):
+    """A shard has ``numel`` entries in every process. The library gathers it in ``dtype``, and the copy has it in ``kept``."""
+
+    numel: int
+    dtype: torch.dtype
+    kept: torch.dtype
+
+    @property
+    def dtypes(self) -> tuple[torch.dtype, torch.dtype]:
+        return self.dtype, self.kept
+
+    @property
+    def kept_bytes(self) -> int:
+        return self.numel * self.kept.itemsize
 
 
-def send_differences_(
-    hosts: HostGroups, copy: Tensor, own: Tensor, messages: Sequence[Message], compressor: Compressor
-) -> list[Tensor]:
-    """Brings ``copy [H, n]`` near each host's ``own [n]``. Returns booleans that say whether the differences were finite."""
-    on_gpu.prepare(copy.device, [each for message in messages for stack in message for each in stack.geometries], copy.dtype)
-    everybody = range(hosts.num_hosts)
-    wide = torch.promote_types(copy.dtype, torch.float32)
-    are_finite = []
-    for message in messages:
-        olds = [stack.read(copy, everybody).to(wide) for stack in message]
-        payloads = [
-            compressor.for_shape(stack.shape).encode(stack.read(own[None], [hosts.host]) - old[hosts.host])
-            for stack, old in zip(message, olds, strict=True)
-        ]
-        gathered = hosts.across.gather(joined(payloads))[0].split([payload.shape[1] for payload in payloads], dim=1)
-        for stack, old, received in zip(message, olds, gathered, strict=True):
-            compressor.for_shape(stack.shape).add_decoded_(old, received)
-            stack.write(copy, everybody, old)
-            are_finite.append(is_finite(received))
-    return are_finite
+class _Vector:
+    """The ``rows [H, n]`` of a copy, in one dtype. ``read`` returns the present values of this process's row."""
+
+    def __init__(self, hosts: HostGroups, rows: Tensor, read: Callable[[], Tensor], is_filled: bool) -> None:
+        self.rows = rows
+        self.read = read
+        self._length = piece_entries(hosts.num_hosts, rows.dtype)
+        self.pieces = [Piece(hosts, columns, is_filled) for columns in rows.split(self._length, dim=1)]
+
+    def measure(self) -> list[Tensor]:
+        return [piece.measure(new) for piece, new in zip(self.pieces, self.read().split(self._length), strict=True)]
+
+    def encode(self, sizes: Mapping[Piece, list[int]], host: int) -> None:
+        """Reads the values again, because keeping those of all vectors would take as much memory as the shards."""
+        is_needed = any(sizes[piece][host] for piece in self.pieces)
+        values = self.read().split(self._length) if is_needed else [None] * len(self.pieces)
+        for piece, new in zip(self.pieces, values, strict=True):
+            piece.encode(new, sizes[piece])
+
+
+class CopiedPart:
+    """Weights that travel together, such as a layer's.
+
+    Attributes:
+        refreshed: on a GPU, the event after which the rows may be read.
+        num_looks: how often the processes have looked for changes in it.
+    """
+
+    refreshed: Any = None
+    num_looks = 0
+
+    def __init__(self, vectors: Iterable[_Vector]) -> None:
+        self.vectors = [vector for vector in vectors if vector.rows.numel()]
+        self.pieces = [piece for vector in self.vectors for piece in vector.pieces]
+
+    @classmethod
+    def of_rows(cls, hosts: HostGroups, rows: Tensor, new: Tensor) -> "CopiedPart":
+        """Takes the library's own ``rows [H, n]`` for the copy. This process's row is to become ``new``."""
+        return cls([_Vector(hosts, rows, lambda: new, is_filled=True)])
+
+
+class CopiedShards(CopiedPart):
+    """A part that has memory of its own, for some shards of each process that ``hosts.peer_ranks`` lists.
+
+    Args:
+        read: returns the flat shard of this process that has some index, in any dtype and on any device.
+    """
+
+    def __init__(self, hosts: HostGroups, formats: Sequence[ShardFormat], read: Callable[[int], Tensor]) -> None:
+        self.formats = formats
+        self._columns: dict[int, tuple[_Vector, int]] = {}  # each shard's vector, and its first column there
+        vectors = []
+        for kept in dict.fromkeys(each.kept for each in formats):
+            indices = [index for index, each in enumerate(formats) if each.kept == kept]
+            sizes = [formats[index].numel for index in indices]
+            with torch.inference_mode(False):  # an evaluation may come first
+                rows = torch.empty(hosts.num_hosts, sum(sizes), dtype=kept, device=hosts.across.device)
+                vectors.append(_Vector(hosts, rows, partial(_joined_shards, rows, read, indices, sizes), is_filled=False))
+            starts = accumulate(sizes, initial=0)
+            self._columns |= {index: (vectors[-1], start) for index, start in zip(indices, starts, strict=False)}
+        super().__init__(vectors)
+
+    def bytes_of(self, indices: Iterable[int]) -> Tensor:
+        """Returns some shards as the library gathers them, in bytes ``[H, n]``. The result may be a view of the copy."""
+        return joined([rows.to(dtype).view(torch.uint8) for rows, dtype in self._runs(indices)])
+
+    def _runs(self, indices: Iterable[int]) -> Iterator[tuple[Tensor, torch.dtype]]:
+        """Yields the shards' columns, each with the library's dtype. It joins neighbours."""
+        runs: list[list[int]] = []
+        for index in indices:
+            if runs and runs[-1][-1] == index - 1 and self.formats[index - 1].dtypes == self.formats[index].dtypes:
+                runs[-1].append(index)
+            else:
+                runs.append([index])
+        for run in runs:
+            vector, start = self._columns[run[0]]
+            yield vector.rows.narrow(1, start, sum(self.formats[index].numel for index in run)), self.formats[run[0]].dtype
+
+
+def _joined_shards(rows: Tensor, read: Callable[[int], Tensor], indices: Sequence[int], sizes: list[int]) -> Tensor:
+    own = rows.new_empty(rows.shape[1])
+    copy_each_(own.split(sizes), [read(index).detach() for index in indices])
+    return own
+
+
+class Changes(NamedTuple):
+    """The parts in which any process has ``changed`` weights, and whether any copy has ``differed`` from its owner's."""
+
+    changed: set[CopiedPart]
+    differed: bool
 
 
 class WeightCopy:
-    """This process's part of its host's copy of some parameters, and what it still lacks. All processes must make the same calls.
+    """Brings the parts of a model's copy up to date. All processes must make the same calls.
 
-    Args:
-        rows: the shards of each process that ``hosts.peer_ranks`` lists, in the dtypes in which passes compute. A shard has the
-            same size in all rows.
-        read: returns this process's own shards as the library stores them, to notice writes.
-        compressor: for the differences; None sends every change exactly.
-
-    Attributes:
-        copy: the bytes ``[H, nbytes]`` of the rows; None before :meth:`refresh`.
-        num_changes: how often the shards have changed between two passes.
-        num_forced: how many of those changes have forced an exact transfer.
-        forced_bytes: the bytes of one row in all those transfers.
+    On a GPU, it works on a stream of its own, and only :meth:`find_changes` makes the host wait.
     """
 
-    def __init__(
-        self,
-        hosts: HostGroups,
-        rows: Sequence[RowOfShards],
-        read: Callable[[], Sequence[Tensor]],
-        compressor: Compressor | None,
-        plan: Planner,
-    ) -> None:
-        self._hosts = hosts
-        self._rows = rows
-        self._read = read
-        self._compressor = compressor
-        self._plan = plan
-        self.shards = rows[hosts.host]
-        *self.offsets, self.nbytes = accumulate((shard.nbytes for shard in self.shards), initial=0)
-        self.copy: Tensor | None = None
-        self._checksums: WriteWatch | None = None
-        self._needed = [Refresh.EXACT] * len(self.shards)  # equal in all processes, as is `_inexact`
-        self._inexact: set[int] = set()  # the shards that have got a difference since their last exact transfer
-        self._stepped: set[int] = set()  # only this process knows of these, and of `_was_saved`, until all agree
-        self._was_saved = False
-        self._are_finite: list[Tensor] = []
-        self.num_changes = 0
-        self.num_forced = 0
-        self.forced_bytes = 0
+    def __init__(self, exchange: FullShard) -> None:
+        self._exchange = exchange
+        self._hosts = exchange.hosts
+        self._streams = torch.get_device_module(exchange.world.device)  # on a CPU, they do nothing
+        self._stream = self._streams.Stream(priority=-1)
+        self._readers: dict[Any, None] = {}  # the streams that have read rows
+        self._next: dict[CopiedPart, CopiedPart] = {}  # in the last look's order
 
-    # --- what the program does; one process may do it alone ------------------------------------------------------------
+    def look(self, parts: Sequence[CopiedPart]) -> set[CopiedPart]:
+        """Like :meth:`find_changes`, for a copy that only we write. Returns the parts that have changed."""
+        changes = self.find_changes(parts)
+        if changes.differed:
+            self._exchange.warn(HAS_DIFFERED)
+        return changes.changed
 
-    def before_step(self, indices: Sequence[int]) -> None:
-        """Notices writes to the shards that an optimizer is about to change."""
-        if self._checksums is not None and self._compressor is not None:
-            self._checksums.compare(indices)
+    def find_changes(self, parts: Sequence[CopiedPart], compares: bool = False) -> Changes:
+        """Encodes what has changed in this process's shards, and lets all processes agree on the messages' sizes.
 
-    def after_step(self, indices: Sequence[int]) -> None:
-        if self._checksums is not None and self._compressor is not None:
-            self._checksums.note(indices)
-        self._stepped.update(indices)
+        It reads the shards in the order of the current stream. If it ``compares``, hosts also get the checksums of what has not
+        changed. The next call for a part has their verdict.
+        """
+        for part in parts:
+            self._send(part)
+        for stream in (self._streams.current_stream(), *self._readers):
+            self._stream.wait_stream(stream)
+        with self._streams.stream(self._stream):
+            changes: Changes = self._hosts.across.run(partial(self._find_changes, parts, compares))
+        self.wait()
+        if len(parts) > 1:
+            self._next = dict(pairwise(parts))
+        return changes
 
-    def note_a_save(self) -> None:
-        self._was_saved = True
+    def _find_changes(self, parts: Sequence[CopiedPart], compares: bool) -> Changes:
+        hosts = self._hosts
+        part_of = {piece: part for part in parts for piece in part.pieces}
+        if not part_of:
+            return Changes(set(), differed=False)
+        own = torch.stack([size for part in parts for vector in part.vectors for size in vector.measure()])
+        measured = hosts.gather_from_all(own.cpu())
+        for part in parts:
+            part.num_looks += 1
+        least = [piece.least_size * (compares or part.num_looks % COMPARED_EVERY == 0) for piece, part in part_of.items()]
+        sizes = agreed_sizes(measured, measured.new_tensor(least))
+        self._exchange.count_changes(WORD_BYTES * sizes.clamp(min=0).sum(2))
 
-    # --- the agreement -------------------------------------------------------------------------------------------------
+        of_the_peers = dict(zip(part_of, sizes[:, hosts.local_rank].T.tolist(), strict=True))
+        for part in parts:
+            for vector in part.vectors:
+                vector.encode(of_the_peers, hosts.host)
+        found = dict(zip(part_of, measured.flatten(0, 1).T.tolist(), strict=True))
+        changed = {part for piece, part in part_of.items() if max(found[piece]) > 0}
+        return Changes(changed, differed=any(piece.is_filled and WHOLE in found[piece] for piece in part_of))
 
-    def find_writes(self) -> Tensor:
-        """Returns a boolean for each shard: whether something other than a step has changed it, or has spoiled its copy."""
-        assert self._checksums is not None
-        self._checksums.compare()
-        written = self._checksums.have_changed.clone()
-        self._checksums.have_changed.zero_()
-        if self._are_finite:  # one weight that is not finite spoils its message, and then all shards are sent exactly
-            written |= ~torch.cat(self._are_finite).all().to(written.device)
-            self._are_finite = []
-        return written
+    def refresh(self, part: CopiedPart, ahead: bool = False) -> None:
+        """Sends what a part lacks, so that the current stream may read it. With ``ahead``, the next part travels too."""
+        self._send(part)
+        if ahead and part in self._next:
+            self._send(self._next[part])
+        reader = self._streams.current_stream()
+        self._readers[reader] = None
+        if part.refreshed is not None:
+            reader.wait_event(part.refreshed)
 
-    def needs(self, written: Sequence[bool]) -> list[int]:
-        """Returns this process's ``Refresh`` for each shard, and last whether it has saved. :meth:`agree` takes the maxima."""
-        stepped = [Refresh.DIFFERENCE if index in self._stepped else Refresh.NONE for index in range(len(self.shards))]
-        transfers = [Refresh.EXACT if is_written else usual for is_written, usual in zip(written, stepped, strict=True)]
-        return [*transfers, self._was_saved]
+    def _send(self, part: CopiedPart) -> None:
+        stale = [piece for piece in part.pieces if piece.is_stale]
+        with self._streams.stream(self._stream):
+            for piece in stale:
+                self._hosts.across.run(piece.send)
+        if stale:
+            part.refreshed = self._stream.record_event()
 
-    def agree(self, needs: Sequence[int]) -> None:
-        *transfers, was_saved = needs
-        self._stepped.clear()
-        self._was_saved = False
-        forced_bytes = 0
-        for index, transfer in enumerate(transfers):
-            needed = max(self._needed[index], Refresh(transfer))
-            is_inexact = needed is Refresh.DIFFERENCE or index in self._inexact
-            if transfer == Refresh.EXACT or (was_saved and is_inexact):
-                needed = Refresh.EXACT
-                forced_bytes += self.shards[index].nbytes
-            self._needed[index] = needed
-        if any(transfers) and self._compressor is not None:
-            self.num_changes += 1
-            self.num_forced += bool(forced_bytes)
-            self.forced_bytes += forced_bytes
-
-    # --- the transfer --------------------------------------------------------------------------------------------------
-
-    @property
-    def is_stale(self) -> bool:
-        return any(self._needed)
-
-    def allocate(self, device: torch.device, watches: bool = True) -> None:
-        """Makes room for the copy, and begins to watch the shards, unless that has been done."""
-        if self.copy is not None:
-            return
-        with torch.inference_mode(False):  # an evaluation may come first
-            padded = ceil_div(self.nbytes, ROW_ALIGNMENT) * ROW_ALIGNMENT
-            self.copy = torch.empty(len(self._rows), padded, dtype=torch.uint8, device=device)[:, : self.nbytes]
-            self._checksums = WriteWatch(self._read) if watches else None
-
-    def release(self) -> None:
-        """Frees the copy."""
-        self.copy = None
-        self._checksums = None
-        self._needed = [Refresh.EXACT] * len(self.shards)
-
-    def refresh(self, own: Tensor) -> None:
-        """Sends what the copy lacks. ``own`` has the bytes of this process's row."""
-        assert self.copy is not None
-        changed = [index for index, needed in enumerate(self._needed) if needed]
-        differing = [index for index in changed if self._needed[index] is Refresh.DIFFERENCE and self._takes_differences(index)]
-        exact = sorted(set(changed) - set(differing))
-        send_exactly_(self._hosts, self.copy, own, self._byte_ranges(exact))
-        for dtype in dict.fromkeys(self.shards[index].dtype for index in differing):
-            self._send_differences(own, dtype, [index for index in differing if self.shards[index].dtype == dtype])
-        self._inexact = self._inexact.difference(exact).union(differing)
-        self._needed = [Refresh.NONE] * len(self.shards)
-
-    def _takes_differences(self, index: int) -> bool:
-        """A shard after one with a narrower dtype may lie at an address where its own dtype cannot."""
-        dtype = self.shards[index].dtype
-        is_float = dtype.is_floating_point and dtype.itemsize > 1
-        return self._compressor is not None and is_float and self.offsets[index] % dtype.itemsize == 0
-
-    def _byte_ranges(self, indices: Collection[int]) -> list[slice]:
-        """Returns the bytes of some shards, and joins neighbours."""
-        ranges: list[slice] = []
-        for index in indices:
-            start = self.offsets[index]
-            stop = start + self.shards[index].nbytes
-            if ranges and ranges[-1].stop == start:
-                start = ranges.pop().start
-            ranges.append(slice(start, stop))
-        return ranges
-
-    def _send_differences(self, own: Tensor, dtype: torch.dtype, indices: Sequence[int]) -> None:
-        assert self.copy is not None
-        assert self._compressor is not None
-        size = dtype.itemsize
-        end = self.nbytes // size * size
-        own = own[:end] if own.storage_offset() % size == 0 else own[:end].clone()
-        ranges: list[ShardRanges] = [tuple(ShardRange.of(row[i], self.offsets[i] // size) for i in indices) for row in self._rows]
-        messages = self._plan(tuple(ranges), self._compressor)
-        copy = self.copy[:, :end].view(dtype)
-        self._are_finite += send_differences_(self._hosts, copy, own.view(dtype), messages, self._compressor)
+    def wait(self) -> None:
+        """Lets the current stream wait for all that has been started, as it must before it frees a part."""
+        self._streams.current_stream().wait_stream(self._stream)

@@ -89,8 +89,8 @@ class InAttachedProgram(InProgram):
         from disttrain.trainers.sharded_trainers import has_tensor_parallelism  # a loop does not pay for this import
 
         if trains_with_deepspeed(trainer):  # its engines are treated as a loop's are
-            with self._averaging.route_for_engines().settling_for(trainer):
-                return original(trainer, *args, **kwargs)
+            self._averaging.route_for_engines()  # it refuses other strategies before the Trainer begins
+            return original(trainer, *args, **kwargs)
         if has_tensor_parallelism(trainer):
             if not self._averaging.suits_a_loop:
                 raise UserError(BESIDE_TENSOR_PARALLELISM)

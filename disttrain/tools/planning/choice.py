@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import torch
 
+from disttrain.compression.exact.sizes import OF_FINE_TUNING
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout
 from disttrain.optim import OptimizerConfig
@@ -112,6 +113,9 @@ class ForecastInputs(NamedTuple):
     """The backward passes of a step. Gradients are sent only during the last."""
     spare_bytes: int | None = None
     """The memory that a device has left for a strategy; None if it is not known."""
+    learning_rate: float = OF_FINE_TUNING
+    gathered_dtype: torch.dtype = torch.float32
+    """In a full shard, these two decide the size of the weights' changes."""
 
     @property
     def has_room_for_the_delay(self) -> bool:

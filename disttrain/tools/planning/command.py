@@ -49,7 +49,7 @@ from disttrain.tools.planning.choice import (
     with_state_of_rounds,
 )
 from disttrain.tools.planning.host import ONE_PROCESS
-from disttrain.tools.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, outline_of
+from disttrain.tools.planning.memory import MemoryEstimate, estimate_from_outline, estimate_from_trial, has_autocast, outline_of
 from disttrain.tools.planning.messages import group_size_of
 from disttrain.tools.planning.sharding import (
     OVER_ALL_HOSTS,
@@ -177,13 +177,15 @@ def _plan_a_full_shard(
         needs = [full_shard.memory_under_a_full_shard(subject.memory, situation, each.strategy) for each in rows]
         library = {"fsdp": full_shard.ALL_ROWS}
     else:
+        situation = situation._replace(gathered_dtype=torch.bfloat16)
         rows = zero.forecasts_of_zero(zero_stage, loaded.config.strategy, situation, subject.frozen_bytes)
         needs = [zero.memory_under_zero(zero_stage, subject.memory, situation, each.strategy) for each in rows]
         library = {"zero": zero.ALL_ROWS.format(stage=zero_stage)}
     display.table(COLUMNS, [row(each, memory.total, in_full=True) for each, memory in zip(rows, needs, strict=True)])
     fitting = [each for each, memory in zip(rows, needs, strict=True) if capacity is None or memory.with_reserve <= capacity]
     best = full_shard.best_of(fitting or rows)
-    display.announce({"compress": _coding_line(situation), **library, "speed-up": LEARNS, "use": _settings(best)})
+    display.announce({"compress": _coding_line(situation), "weights": full_shard.line_on_weights(situation)})
+    display.announce({**library, "speed-up": LEARNS, "use": _settings(best)})
     named = named_strategy(loaded)
     taken = next((each for each in rows if named is not None and each.strategy == named), best)
     num_hosts = len(situation.workers)
@@ -195,6 +197,7 @@ def _settings(forecast: Forecast) -> str:
 
 
 def situation_of(config: RunConfig, subject: PlannedModel, workers: tuple[Worker, ...], devices: int) -> ForecastInputs:
+    is_in_16_bits = subject.entry_bytes == 2 or has_autocast(config, GPU if subject.has_gpus else CPU)
     return ForecastInputs(
         subject.layout,
         workers,
@@ -207,6 +210,8 @@ def situation_of(config: RunConfig, subject: PlannedModel, workers: tuple[Worker
         devices,
         subject.has_gpus,
         config.training.gradient_accumulation,
+        learning_rate=config.optimizer.lr,
+        gathered_dtype=torch.bfloat16 if is_in_16_bits else torch.float32,
     )
 
 

@@ -1,7 +1,8 @@
 """The plan for ``training.sharding=full``: one model on the devices of all hosts, and a copy of its weights on each host.
 
 The bytes are those of the messages that a run would plan. Weights travel during a step's first forward pass, and gradients
-during its last backward pass. Latency is left out.
+during its last backward pass. The bits of the weights' changes are those that were measured for the learning rate. Latency is
+left out.
 """
 
 from itertools import accumulate
@@ -9,12 +10,13 @@ from math import prod
 
 from disttrain.compression import Compressor
 from disttrain.compression.compact_error import COMPACT_KINDS, error_bytes
+from disttrain.compression.exact.sizes import bits_at
 from disttrain.core.formatting import readable_bytes
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.auto.speedup import speedup_of_gradients
 from disttrain.strategies.compressed import QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
-from disttrain.strategies.full_shard.exchange import compression_of_gradients, compressor_of_weights
+from disttrain.strategies.full_shard.exchange import compression_of_gradients
 from disttrain.strategies.full_shard.messages import MOST_ENTRIES, ShardRange, plan_messages
 from disttrain.tools.planning.choice import Forecast, ForecastInputs, forecast, share_of_gradients
 from disttrain.tools.planning.memory import MemoryEstimate, MemoryItem
@@ -39,9 +41,9 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
     num_hosts = len(situation.workers)
     for_others = (num_hosts - 1) * situation.devices  # the rows that a host sends
     has_a_copy = config.weight_bits != "no_copy"
-    exact = (situation.entry_bytes * situation.layout.numel + frozen_bytes * (not has_a_copy)) * (num_hosts - 1) / num_hosts
-    of_weights = compressor_of_weights(config)
-    weights = exact if of_weights is None else for_others * _row_bytes(of_weights, situation)
+    entries = situation.layout.numel
+    whole_bytes = situation.entry_bytes * entries + frozen_bytes
+    weights = (bits_of_a_change(situation) * entries / 8 if has_a_copy else whole_bytes) * (num_hosts - 1) / num_hosts
     gradients = for_others * _row_bytes(compression_of_gradients(config).compressor, situation)
     coding = forecast(config.model_copy(update={"group_size": None}), situation).coding_seconds
     a_pass = situation.compute_seconds / situation.passes
@@ -54,14 +56,24 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
     return with_seconds(config, situation, seconds, sent, coding)
 
 
+def bits_of_a_change(situation: ForecastInputs) -> float:
+    return bits_at(situation.learning_rate, situation.gathered_dtype)
+
+
+def line_on_weights(situation: ForecastInputs) -> str:
+    """Says which size the rows assume for the weights' changes."""
+    dtype = str(situation.gathered_dtype).removeprefix("torch.")
+    return (f"a step's change is taken to need {bits_of_a_change(situation):.2g} bits for each weight, as measured in {dtype} "
+            f"for AdamW at a rate of {situation.learning_rate:g}, with a large model's weights")  # fmt: skip
+
+
 def with_seconds(
     config: InGroupsConfig, situation: ForecastInputs, seconds: float, sent: float, coding: float | None
 ) -> Forecast:
     """Completes the forecast of a step that takes ``seconds`` without ``coding``."""
     seconds += coding or 0.0
-    share = share_of_gradients(config.model_copy(update={"weight_bits": QuantizedConfig().weight_bits}))
-    is_measured = share is not None and config.weight_bits != 2
-    worth = speedup_of_gradients(situation.speed, situation.compute_seconds / seconds, share or 0.0) if is_measured else None
+    share = share_of_gradients(config.model_copy(update={"weight_bits": "exact"}))
+    worth = None if share is None else speedup_of_gradients(situation.speed, situation.compute_seconds / seconds, share)
     waiting = max(0.0, 1 - (situation.compute_seconds + (coding or 0.0)) / seconds)
     return Forecast(config, seconds, waiting, sent, 0, worth, coding)
 
@@ -99,6 +111,7 @@ def memory_under_a_full_shard(memory: MemoryEstimate, situation: ForecastInputs,
     own = divided(situation.layout.numel, num_hosts * situation.devices)
     if config.weight_bits != "no_copy":
         weights = sum(memory.parts[name].size or 0 for name in ("base", "weights", "reference") if name in memory.parts)
+        weights -= max(0, situation.entry_bytes - situation.gathered_dtype.itemsize) * situation.layout.numel
         origin = f"counted: the host's copy of the weights; 1/{situation.devices} of it"
         sharded = sharded.with_part("copy", MemoryItem(divided(weights, situation.devices), origin))
         if situation.passes > 1:

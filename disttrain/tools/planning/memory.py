@@ -209,7 +209,7 @@ def _memory(
     memory = MemoryEstimate(
         parts, device, _remedies(config, module, rows, frozen), rows, gathered_bytes(module), kept_bytes(module)
     )
-    if not _has_autocast(config, device):
+    if not has_autocast(config, device):
         return memory
     copies = activations.copied_bytes(module, filter(recomputation.is_recomputed, module.modules()))
     return memory._replace(copies=copies, sharded_copies=activations.copied_bytes(module, blocks_of(module)))
@@ -228,7 +228,7 @@ def _with_stack(memory: MemoryEstimate, optimizer: Optimizer) -> MemoryEstimate:
     return memory._replace(parts=parts, sharded_stack=stack(is_divided=True))
 
 
-def _has_autocast(config: RunConfig, device: torch.device) -> bool:
+def has_autocast(config: RunConfig, device: torch.device) -> bool:
     return config.training.precision not in (("fp32",) if device.type == "cuda" else ("fp32", "auto"))
 
 
@@ -240,7 +240,7 @@ def _activations_of(
     if not isinstance(task, TokenTask) or not activations.is_language_model(module):
         return MemoryItem(None, "not known for this model: leave out --step-time to measure them") if kept is None else measured
     by_token = getattr(getattr(config.objective, "loss", None), "by_token", False)
-    autocast = _has_autocast(config, device)
+    autocast = has_autocast(config, device)
     size = activations.estimate(module, rows * task.units_per_sample, autocast, device, logit_copies=1 + by_token)
     kind = ("pair" if isinstance(task, PairTask) else "row") + "s" * (rows > 1)
     again = ", with gradient checkpointing" * any(map(recomputation.is_recomputed, module.modules()))

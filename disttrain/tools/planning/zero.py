@@ -53,7 +53,7 @@ def memory_under_zero(
 ) -> MemoryEstimate:
     """Returns the memory of each device. ``memory`` is that of one worker with a whole model, under torch alone."""
     whole = _in_16_bits(memory, situation)
-    sharded = memory_under_a_full_shard(whole, situation, config)
+    sharded = memory_under_a_full_shard(whole, situation._replace(entry_bytes=ENTRY_BYTES), config)
     if stage == 3:
         return sharded
     undivided = ("base", "weights", "reference", *["gradients"] * (stage == 1))

@@ -86,6 +86,7 @@ def findings_of(results: Mapping[str, Any], cut_short: str) -> Findings:
     exchanges = {name: _timed(its_turns, between) for name, its_turns in by_name.items() if its_turns}
     limits = [step for turn in by_name["none"] for step in turn.timed]
     setting = results["setting"] | {"passes_in_a_step": results["passes_in_a_step"], "own_hook": results.get("own_hook")}
+    setting["weights"] = results.get("weights")
     link_seconds = _link_seconds(setting, limits)
     sending = sorted({name for turn in results["turns"] for worker in turn["workers"] for name in worker["sending"]})
     optimizer_seconds = median(_most(step, "in_optimizers") for step in limits)

@@ -31,7 +31,16 @@ def block_lines(findings: Findings) -> list[str]:
         lines += textwrap.wrap(_contradiction(each, findings), WIDTH)
     if findings.cut_short:
         lines.append(f"Some turns were not timed, because {findings.cut_short}.")
+    if findings.setting.get("weights"):
+        lines += textwrap.wrap(_weights_line(**findings.setting["weights"]), WIDTH)
     return [*lines, NO_LOSS, RULE]
+
+
+def _weights_line(learning_rates: Sequence[float], usual_bits: Mapping[str, float]) -> str:
+    timed = " to ".join(dict.fromkeys(f"{rate:.2g}" for rate in (min(learning_rates), max(learning_rates))))
+    usual = ", ".join(f"{bits:.2g} at {rate}" for rate, bits in usual_bits.items())
+    return (f"The weights' changes were timed at a learning rate of {timed}. Their bits grow with the rate, so a warm-up is "
+            f"faster than later steps. A large model in bfloat16 needs about {usual}.")  # fmt: skip
 
 
 def _setting_lines(setting: Mapping[str, Any]) -> list[str]:

@@ -46,9 +46,11 @@ class Switchable(ABC):
 
     Attributes:
         has_trained: whether there was such a pass. Unlike a forward pass, no process makes that alone.
+        sends_weights: whether a strategy sends the weights' changes too.
     """
 
     has_trained = False
+    sends_weights = False
 
     def __init__(self, module: nn.Module, on_exchange: Callable[["Switchable"], None]) -> None:
         self.module = module
@@ -121,6 +123,7 @@ class SwitchableFSDP(Switchable):
     def __init__(self, module: nn.Module, on_exchange: Callable[[Switchable], None]) -> None:
         reshard(module)
         super().__init__(module, on_exchange)
+        self.sends_weights = not has_replicas(module)
         after_each_gradient(self.trained, self._note_an_exchange, ExitStack())
 
     def takes_strategies(self, hosts: Hosts) -> bool:
@@ -165,6 +168,8 @@ class SwitchableZeRO(Switchable):
     Args:
         frozen: the program's engines without an optimizer, now and later. They get the strategy too.
     """
+
+    sends_weights = True
 
     def __init__(self, engine: Any, frozen: Iterable[Any], on_exchange: Callable[[Switchable], None]) -> None:
         super().__init__(engine.module, on_exchange)

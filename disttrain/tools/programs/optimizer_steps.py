@@ -1,14 +1,14 @@
 """Watches the steps of a program's optimizers for a trial: whether they send, and whether they go on without any exchange."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch.compiler import disable as uncompiled
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain.tools.programs.step_clock import StepClock
 from disttrain.worlds.compression_time import Moment
@@ -27,6 +27,7 @@ class OptimizerSteps:
     """
 
     clock: StepClock | None = None
+    _rates: Sequence[Any] = ()
 
     def __init__(self, on_step: Callable[[], None], on_idling: Callable[[], None]) -> None:
         self.sending: set[str] = set()
@@ -40,6 +41,11 @@ class OptimizerSteps:
         self._idle_since = 0.0
         register_optimizer_step_pre_hook(uncompiled(self._before))
         register_optimizer_step_post_hook(uncompiled(self._after))
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The highest of the last step. A rate may be a tensor, so this may wait for a GPU."""
+        return max(map(float, self._rates), default=None)
 
     def note_an_exchange(self) -> None:
         self._idle_steps.clear()
@@ -68,6 +74,8 @@ class OptimizerSteps:
         self._start = None if self.clock is None else self.clock.before_the_optimizer()
 
     def _after(self, optimizer: object, *_: Any) -> None:
+        if isinstance(optimizer, Optimizer):
+            self._rates = [group["lr"] for group in optimizer.param_groups if group.get("lr") is not None]
         if optimizer is not self._outermost:
             return
         self._outermost = None

@@ -22,6 +22,7 @@ from torch.compiler import disable as uncompiled
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from disttrain.compression.exact.sizes import USUAL_RATES, bits_at
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import WithoutRepeats, logger
@@ -220,6 +221,10 @@ class ProgramTrial(Guest):
         assert self._clock is not None
         steps = [each._asdict() for each in self._clock.take()]
         own = {"steps": steps, "peak_bytes": peak_since_reset(self._world.device), "sending": sorted(self._optimizers.sending)}
+        sends_weights = self._present in STRATEGIES and any(each.sends_weights for each in self._trained_models())
+        if sends_weights and (rate := self._optimizers.learning_rate) is not None:
+            usual = {f"{each:g}": bits_at(each, torch.bfloat16) for each in USUAL_RATES}
+            self._results.setdefault("weights", {"learning_rates": [], "usual_bits": usual})["learning_rates"].append(rate)
         self._results["turns"].append({"exchange": self._present, "workers": self._world.exchange_metadata(own)})
         self._write()
 

@@ -144,7 +144,7 @@ class ShardedProcess(WorkerProcess):
             keep_freed_memory()
         strategy.context.may_average_gradients = False
         with users_mistakes():
-            attached = self._attach(config, strategy, world, module)
+            attached = self._attach(config, strategy, world, module, precision)
             optimizer = optimizer or config.optimizer.build(module)
             if world.elastic or not is_known(optimizer):
                 compare_optimizers(world, strategy, optimizer)
@@ -159,7 +159,9 @@ class ShardedProcess(WorkerProcess):
             refuse_differences(world, "weights", {"the first weights": f"hash {digest[:16]}"}, fix)
         return attached
 
-    def _attach(self, config: RunConfig, strategy: Strategy, world: ShardedWorld, module: nn.Module) -> Attachment:
+    def _attach(
+        self, config: RunConfig, strategy: Strategy, world: ShardedWorld, module: nn.Module, precision: Precision
+    ) -> Attachment:
         if not isinstance(config.workers_strategy, DDPConfig):
             part = part_for(module, config.strategy, self._shard_group, has_peers=world.peers is not None)
             if world.elastic:
@@ -167,7 +169,7 @@ class ShardedProcess(WorkerProcess):
             weights = ExchangedWeights(module, strategy, part, world, config.training.seed)
             return Attachment(weights, weights.new_route())
         alone = ShardedWeights.alone(module, strategy, world)
-        route = route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts)
+        route = route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts, precision.name)
         if isinstance(route, FullShardRoute):  # Muon, SOAP and COSMOS send whole matrices over its mesh
             alone.undo.enter_context(ProgramTraffic(route.traffic, route.nearby).counting())
         return Attachment(alone, route)

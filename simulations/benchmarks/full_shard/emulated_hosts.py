@@ -26,7 +26,7 @@ MASTER = "10.77.0.1"
 """The address of the first host, inside the emulated network."""
 FAST = "20gbit"
 FIRST_STEPS = 3
-"""These are not steady: they compile, prove the collectives, and send the weights exactly."""
+"""These are not steady: they compile, prove the collectives, and send the weights whole."""
 _ports = count(29500)
 
 

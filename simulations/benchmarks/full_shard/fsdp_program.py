@@ -1,12 +1,12 @@
-"""An ordinary FSDP2 program, which knows nothing of disttrain. A small transformer learns the bytes of Python's standard library.
+"""An ordinary FSDP2 program, which knows nothing of disttrain. It fine-tunes a small transformer on the bytes of Python's manual.
 
 It is sharded over all processes, and gathers, computes and reduces in bfloat16. It prints its number of parameters, a line for
 each step, and the held-out loss of the weights that it would save.
 """
 
 import argparse
-import sysconfig
 from pathlib import Path
+from pydoc_data.topics import topics
 
 import torch
 import torch.distributed as dist
@@ -50,15 +50,13 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    def __init__(self, width: int = WIDTH, blocks: int = BLOCKS) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.tokens = nn.Embedding(VOCABULARY, width)
-        self.positions = nn.Embedding(LENGTH, width)
-        self.blocks = nn.Sequential(*(Block(width) for _ in range(blocks)))
-        self.norm = nn.LayerNorm(width, bias=False)
-        self.head = Linear(width, VOCABULARY)
-        for table in (self.tokens, self.positions):
-            nn.init.normal_(table.weight, std=0.1)
+        self.tokens = nn.Embedding(VOCABULARY, WIDTH)
+        self.positions = nn.Embedding(LENGTH, WIDTH)
+        self.blocks = nn.Sequential(*(Block(WIDTH) for _ in range(BLOCKS)))
+        self.norm = nn.LayerNorm(WIDTH, bias=False)
+        self.head = Linear(WIDTH, VOCABULARY)
 
     def forward(self, rows: Tensor) -> Tensor:
         """Returns the mean loss of ``rows [batch, LENGTH + 1]``."""
@@ -66,10 +64,21 @@ class Transformer(nn.Module):
         return F.cross_entropy(logits.float().flatten(0, 1), rows[:, 1:].flatten())
 
 
-def rows_of(held_out: bool) -> Tensor:
-    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-    text = bytearray().join(file.read_bytes() for number, file in enumerate(files) if (number % 10 == 0) == held_out)
-    return torch.frombuffer(text, dtype=torch.uint8).unfold(0, LENGTH + 1, LENGTH + 1)
+def rows_of(text: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(text), dtype=torch.uint8).unfold(0, LENGTH + 1, LENGTH + 1)
+
+
+def rows_of_the_manual(held_out: bool) -> Tensor:
+    pages = (page for number, page in enumerate(topics.values()) if (number % 10 == 0) == held_out)
+    return rows_of(" ".join(" ".join(pages).split()).encode())
+
+
+def batches_for(options: argparse.Namespace) -> Tensor:
+    """Returns this process's rows ``[steps, rows, LENGTH + 1]``."""
+    rows = rows_of_the_manual(held_out=False)
+    order = torch.Generator().manual_seed(options.seed)
+    indices = torch.randint(len(rows), (options.steps, dist.get_world_size(), options.rows), generator=order)
+    return rows[indices[:, dist.get_rank()]].long()
 
 
 def rate_factor(step: int, steps: int) -> float:
@@ -80,10 +89,8 @@ def train(model: nn.Module, options: argparse.Namespace) -> None:
     steps = options.steps
     optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate_factor(step, steps))
-    rows = rows_of(held_out=False)
-    batches = torch.randint(len(rows), (steps, dist.get_world_size(), options.rows))[:, dist.get_rank()]
-    for step, batch in enumerate(batches, 1):
-        loss = model(rows[batch].long())
+    for step, batch in enumerate(batches_for(options), 1):
+        loss = model(batch)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
@@ -93,12 +100,10 @@ def train(model: nn.Module, options: argparse.Namespace) -> None:
 
 
 @torch.no_grad()
-def held_out_loss(model: nn.Module) -> float:
+def held_out_loss(weights: dict[str, Tensor]) -> float:
     whole = Transformer()
-    whole.load_state_dict(get_model_state_dict(model, options=StateDictOptions(full_state_dict=True)))
-    rows = rows_of(held_out=True)
-    spread = rows[:: len(rows) // HELD_OUT_ROWS][:HELD_OUT_ROWS]
-    loss = whole(spread[dist.get_rank() :: dist.get_world_size()].long())
+    whole.load_state_dict(weights)
+    loss = whole(rows_of_the_manual(held_out=True)[:HELD_OUT_ROWS][dist.get_rank() :: dist.get_world_size()].long())
     dist.all_reduce(loss)
     return float(loss) / dist.get_world_size()
 
@@ -108,22 +113,33 @@ def tell(line: str) -> None:
         print(line, flush=True)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--steps", type=int, default=128)
+def parser_for(description: str | None) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("weights", type=Path, help="a state dict of the pretrained model")
+    parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--rows", type=int, default=8, help="the rows of a process in a step")
-    parser.add_argument("--lr", type=float, default=2e-3)
+    parser.add_argument("--lr", type=float, default=2e-5)
     parser.add_argument("--seed", type=int, default=0)
-    options = parser.parse_args()
-    dist.init_process_group("gloo")
-    torch.manual_seed(options.seed)
+    return parser
+
+
+def loaded(path: Path) -> nn.Module:
     model = Transformer()
+    model.load_state_dict(torch.load(path))
     tell(f"parameters {sum(each.numel() for each in model.parameters())}")
+    return model
+
+
+def main() -> None:
+    options = parser_for(__doc__).parse_args()
+    dist.init_process_group("gloo")
+    model = loaded(options.weights)
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     for part in (*model.blocks, model):
         fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16))
     train(model, options)
-    tell(f"loss {held_out_loss(model):.4f}")
+    weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+    tell(f"loss {held_out_loss(weights):.5f}")
     dist.destroy_process_group()
 
 

@@ -1,67 +1,60 @@
-"""How many bits leave the hosts of a full shard, and how soon does it reach plain FSDP2's loss on a slow link? It needs root.
+"""How many bits leave the hosts of a full shard, and how soon does a fine-tuning reach its loss on a slow link? It needs root.
 
-    sudo python -m simulations.benchmarks.full_shard.link bits [--hosts 2 3 4]
-    sudo python -m simulations.benchmarks.full_shard.link time [--steps 64] [--seeds 3] [--folder FOLDER]
+    sudo env PYTHONPATH=.venv-deepspeed/0.20.4 python -m simulations.benchmarks.full_shard.link bits [--hosts 2 3 4]
+    sudo env PYTHONPATH=.venv-deepspeed/0.20.4 python -m simulations.benchmarks.full_shard.link time [--libraries FSDP2 ZeRO-3]
 
-Emulated hosts of two processes run `fsdp_program.py`, alone and under `disttrain attach`.
+Emulated hosts of two processes run `fsdp_program.py` or `deepspeed_program.py`, alone and under `disttrain attach`. Both
+fine-tune the model of `pretraining.py` at a usual rate, which is not tuned.
 
-For the time, the link is chosen so that torch alone waits four fifths of a step. No loss depends on the link, so whole runs on a
-fast one give the losses, and short ones in turns give the steps' times. A method that ends behind torch needs more steps, by the
-slope between torch's losses with all steps and with half. Torch gets a search of rates on a seed of its own, and the others keep
-its rate. Runs that the folder has already are not repeated.
+For the time, the link is chosen so that the library alone waits for 95 % of a step. Its losses come from whole runs on a fast
+link, and its step from short ones, because its bytes are the same in every step. Ours are not, so we make whole runs on the slow
+link. A method that ends behind the library needs more steps, by the slope between the library's losses with all steps and with
+half. Runs that the folder has already are not repeated.
+
+The quantizers of ZeRO++ are CUDA kernels. So it is estimated by its bytes, as if they took no time and did not change the loss.
 """
 
 import argparse
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
 
 from disttrain.tools.emulation.network import Network
 from simulations.benchmarks.full_shard.emulated_hosts import FAST, Measured, measure, torchrun, with_hosts
+from simulations.benchmarks.full_shard.pretraining import pretrained
 from simulations.shared.gain import more_steps
-from simulations.shared.learning_rates import TUNING_SEED, best_rate
 from simulations.shared.places import ROOT
 from simulations.shared.tables import markdown
 
-PROGRAM = str(Path(__file__).with_name("fsdp_program.py"))
-TORCH, QUANTIZED = "torch alone", "`quantized`"
-METHODS = {
-    TORCH: "",
-    "`ddp_cast`": "strategy.name=ddp_cast",
-    "`quantized weight_bits=exact`": "strategy.name=quantized strategy.weight_bits=exact",
-    QUANTIZED: "strategy.name=quantized",
-    "`quantized weight_bits=2`": "strategy.name=quantized strategy.weight_bits=2",
-}
-SHORT_STEPS, TURNS = 16, 3
-FIRST_RATE = 2e-3
-WAITING = 0.8
+FSDP = ("-m", "simulations.benchmarks.full_shard.fsdp_program")
+DEEPSPEED = ("-m", "simulations.benchmarks.full_shard.deepspeed_program")
+LIBRARIES = {"FSDP2": FSDP, "ZeRO-2": (*DEEPSPEED, "--stage=2"), "ZeRO-3": (*DEEPSPEED, "--stage=3")}
+ALONE, QUANTIZED = "alone", "`quantized`"
+METHODS = {ALONE: "", "`ddp_cast`": "strategy.name=ddp_cast", QUANTIZED: "strategy.name=quantized"}
+HOSTS = PER_HOST = 2
+SHORT_STEPS = 6
+WAITING = 0.95
+BITS_OF_ZERO_PLUS_PLUS = 8 * (HOSTS * PER_HOST - 1) / (HOSTS * PER_HOST) + 4 * (HOSTS - 1) / HOSTS
+"""One gather in 8 bits around a ring of all processes, and the host's sums in 4 bits to their owners; without the scales."""
 
 
 class Runs(NamedTuple):
     network: Network
     folder: Path
-    program: Sequence[str] = (PROGRAM,)
-    short_steps: int = SHORT_STEPS
+    library: str
 
-    def run(self, method: str, hosts: int = 2, link: str = FAST, **options: float) -> Measured:
-        """Runs the program with these ``options``."""
+    def run(self, method: str, steps: int, link: str = FAST, seed: int = 0, hosts: int = HOSTS) -> Measured:
         settings = METHODS[method].split()
-        words = [f"--{name}={value:g}" for name, value in options.items()]
-        path = self.folder / f"{' '.join([*settings, f'hosts={hosts}', link, *words])}.json"
+        words = [f"--steps={steps}", f"--seed={seed}"]
+        path = self.folder / f"{' '.join([self.library, *settings, f'hosts={hosts}', link, *words])}.json"
         if not path.exists():
             attach = [sys.executable, "-m", "disttrain", "attach", *settings] if settings else []
-            measured = measure(self.network, hosts, link, [*attach, *torchrun(hosts), *self.program, *words])
-            path.write_text(json.dumps(measured))
+            program = [*LIBRARIES[self.library], str(pretrained(self.folder)), *words]
+            path.write_text(json.dumps(measure(self.network, hosts, link, [*attach, *torchrun(hosts, PER_HOST), *program])))
         return Measured(*json.loads(path.read_text()))
-
-    def loss(self, method: str, steps: int, lr: float, seeds: Sequence[int]) -> float:
-        return fmean(printed(self.run(method, steps=steps, lr=lr, seed=seed), "loss") for seed in seeds)
-
-    def timed(self, method: str, link: str, turn: int) -> Measured:
-        return self.run(method, link=link, steps=self.short_steps, seed=turn)
 
 
 def printed(measured: Measured, name: str) -> float:
@@ -69,60 +62,68 @@ def printed(measured: Measured, name: str) -> float:
     return float(line.split()[1])
 
 
-def bits_of(runs: Runs, method: str, hosts: int) -> float:
+def bits_of(measured: Measured) -> float:
     """Returns the bits that leave a host for each parameter and step."""
-    measured = runs.run(method, hosts, steps=runs.short_steps, rows=1)
     return 8 * measured.step_bytes / printed(measured, "parameters")
 
 
-def table_of_bits(runs: Runs, hosts: Sequence[int]) -> str:
-    lines = [[method, *(f"{bits_of(runs, method, each):.2f}" for each in hosts)] for method in METHODS]
-    return markdown(["method", *(f"{each} hosts" for each in hosts)], lines)
+def rows_of_bits(runs: Runs, hosts: Sequence[int], steps: int) -> Iterator[list[str]]:
+    for method in METHODS:
+        yield [runs.library, method, *(f"{bits_of(runs.run(method, steps, hosts=each)):.2f}" for each in hosts)]
 
 
-def slow_link(runs: Runs) -> str:
-    """Takes the link that torch's bytes ask for, and corrects it once by the waiting that they really cause."""
-    free = runs.timed(TORCH, FAST, 0)
+def slow_link(runs: Runs, free: Measured) -> str:
+    """Takes the link that the library's bytes ask for, and corrects it once by the waiting that they really cause."""
     wanted_seconds = free.step_seconds * WAITING / (1 - WAITING)
-    megabits = round(8 * free.step_bytes / wanted_seconds / 1e6, 1)
-    waited_seconds = runs.timed(TORCH, f"{megabits}mbit", 0).step_seconds - free.step_seconds
-    return f"{megabits * waited_seconds / wanted_seconds:.1f}mbit"
+    megabits = round(8 * free.step_bytes / wanted_seconds / 1e6, 2)
+    waited_seconds = runs.run(ALONE, SHORT_STEPS, f"{megabits}mbit").step_seconds - free.step_seconds
+    return f"{megabits * waited_seconds / wanted_seconds:.2f}mbit"
 
 
-def table_of_times(runs: Runs, steps: int, seeds: Sequence[int]) -> str:
-    link = slow_link(runs)
-    cases = [(method, each) for method in (TORCH, QUANTIZED) for each in (FAST, link)]
-    turns = [{case: runs.timed(*case, turn).step_seconds for case in cases} for turn in range(1, 1 + TURNS)]
-    seconds = {case: median(turn[case] for turn in turns) for case in cases}
-    lr = best_rate(lambda rate: runs.loss(TORCH, steps, rate, [TUNING_SEED]), FIRST_RATE)
-    half, whole = (runs.loss(TORCH, each, lr, seeds) for each in (steps // 2, steps))
-    lines = []
-    for method in (TORCH, QUANTIZED):
-        loss = runs.loss(method, steps, lr, seeds)
-        free, slow = seconds[method, FAST], seconds[method, link]
-        sooner = seconds[TORCH, link] / (slow * more_steps(half, whole, loss))
-        lines.append([method, f"{loss:.3f}", f"{free:.2f} s", f"{slow:.2f} s", f"{1 - free / slow:.0%}", f"{sooner:.2f}"])
-    return markdown(["method", "loss", "step on a fast link", f"on {link}", "waiting", "times as soon at torch's loss"], lines)
+def rows_of_times(runs: Runs, steps: int, seeds: Sequence[int]) -> Iterator[list[str]]:
+    alone = [runs.run(ALONE, steps, seed=seed) for seed in seeds]
+    free = sorted(alone, key=lambda each: each.step_seconds)[len(alone) // 2]
+    link = slow_link(runs, free)
+    slow_seconds = runs.run(ALONE, SHORT_STEPS, link, seed=1).step_seconds
+    whole = fmean(printed(each, "loss") for each in alone)
+    half = fmean(printed(runs.run(ALONE, steps // 2, seed=seed), "loss") for seed in seeds)
+
+    def row(method: str, bits: float, loss: float, seconds: float) -> list[str]:
+        sooner = slow_seconds / (seconds * more_steps(half, whole, loss))
+        times = [f"{seconds:.2f} s", f"{1 - free.step_seconds / seconds:.0%}", f"{sooner:.1f}"]
+        return [f"{runs.library} on {link}", method, f"{bits:.2f}", f"{loss:.4f}", *times]
+
+    yield row(ALONE, bits_of(free), whole, slow_seconds)
+    ours = [runs.run(QUANTIZED, steps, link, seed) for seed in seeds]
+    loss = fmean(printed(each, "loss") for each in ours)
+    yield row(QUANTIZED, fmean(map(bits_of, ours)), loss, median(each.step_seconds for each in ours))
+    if runs.library == "ZeRO-3":
+        waiting = (slow_seconds - free.step_seconds) * BITS_OF_ZERO_PLUS_PLUS / bits_of(free)
+        yield row("ZeRO++, by its bytes", BITS_OF_ZERO_PLUS_PLUS, whole, free.step_seconds + waiting)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=["bits", "time"])
-    parser.add_argument("--hosts", type=int, nargs="+", default=[2, 3, 4], help="for the bits; the time is that of two")
-    parser.add_argument("--steps", type=int, default=64)
+    parser.add_argument("--libraries", nargs="+", choices=LIBRARIES, default=["FSDP2", "ZeRO-3"])
+    parser.add_argument("--hosts", type=int, nargs="+", default=[HOSTS], help="for the bits; the time is that of two")
+    parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--folder", type=Path, default=ROOT / "runs" / "full_shard")
     options = parser.parse_args()
 
     def work(network: Network) -> None:
-        runs = Runs(network, options.folder)
+        all_runs = [Runs(network, options.folder, library) for library in options.libraries]
         if options.what == "bits":
-            print(table_of_bits(runs, options.hosts))
+            heads = [f"bits on {each} hosts" for each in options.hosts]
+            rows = [row for runs in all_runs for row in rows_of_bits(runs, options.hosts, options.steps)]
         else:
-            print(table_of_times(runs, options.steps, range(options.seeds)))
+            heads = ["bits for each parameter", "loss", "step", "not computing", "times as soon at the library's loss"]
+            rows = [row for runs in all_runs for row in rows_of_times(runs, options.steps, range(options.seeds))]
+        print(markdown(["library", "method", *heads], rows))
 
     options.folder.mkdir(parents=True, exist_ok=True)
-    return with_hosts(max(options.hosts), work)
+    return with_hosts(max(HOSTS, *options.hosts), work)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What do gradients in four bits, and a copy of the weights that follows in few bits, cost a full shard's loss?
+"""What do gradients in four bits cost a full shard's loss, with the tiles of 2 processes and of 64?
 
     python -m simulations.benchmarks.full_shard.losses [--known] [--tasks scratch-adamw dpo] [--outcomes FILE]
 
@@ -30,7 +30,7 @@ from simulations.shared.places import RESULTS
 from simulations.shared.tables import markdown
 
 OUTCOMES = RESULTS / "full_shard.jsonl"
-WEIGHT_BITS = ("exact", 4, 2)
+PROCESSES = (2, 64)
 FIRST_SEED = 21
 
 
@@ -74,15 +74,15 @@ def table(study: Study, rows: Sequence[Row]) -> str:
         with suppress(NotMeasured):
             alone = losses_of(study, row, ALONE)
             ddp = losses_of(study, row, DDP)
-            shares = [_share(study, row, bits, alone, ddp) for bits in WEIGHT_BITS]
+            shares = [_share(study, row, processes, alone, ddp) for processes in PROCESSES]
             lines.append([row.title, str(row.num_seeds), f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}", *shares])
-    qualities = ["quality, exact weights", "quality, 4 bits", "quality, 2 bits"]
+    qualities = [f"quality, {processes} processes" for processes in PROCESSES]
     return markdown(with_scale(["task", "seeds", "loss of one host", "loss of DDP", *qualities]), lines)
 
 
-def _share(study: Study, row: Row, weight_bits: str | int, alone: Sequence[float], ddp: Sequence[float]) -> str:
+def _share(study: Study, row: Row, processes: int, alone: Sequence[float], ddp: Sequence[float]) -> str:
     try:
-        ours = losses_of(study, row, weight_bits)
+        ours = losses_of(study, row, processes)
     except NotMeasured:
         return "not measured"
     if row.num_seeds == 1:

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from disttrain.config import RunConfig, load_config
 from disttrain.core.random import seed_model
-from disttrain.strategies import QuantizedConfig
 from disttrain.tasks.data import make_order
 from simulations.benchmarks.full_shard.one_process import HOSTS, FullShardInOneProcess, Uncompressed
 from simulations.benchmarks.second_machine.tasks import TASKS, Case
@@ -30,7 +29,7 @@ DPO = Case("all", "adamw", 5e-7)
 class Training(NamedTuple):
     case: Case
     method: str | int
-    """``ALONE``, ``DDP``, or the ``weight_bits`` of ``quantized``."""
+    """``ALONE``, ``DDP``, or the number of processes that share the model under ``quantized``."""
     steps: int
     lr: float
     seed: int = TUNING_SEED
@@ -38,7 +37,7 @@ class Training(NamedTuple):
     @property
     def name(self) -> str:
         task = "dpo" if self.case == DPO else self.case.name
-        method = self.method if self.method in (ALONE, DDP) else f"weight_bits={self.method}"
+        method = self.method if self.method in (ALONE, DDP) else f"processes={self.method}"
         return f"{task} {method} steps={self.steps} lr={self.lr:g} seed={self.seed}"
 
     def config(self) -> RunConfig:
@@ -63,24 +62,22 @@ def train(training: Training) -> float:
     computing = deepcopy(model).train()
     optimizer = config.optimizer.build(model)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, config.lr_multiplier)
-    is_plain = training.method in (ALONE, DDP)
-    shard = Uncompressed(model) if is_plain else FullShardInOneProcess(model, QuantizedConfig(weight_bits=training.method))
+    shard = FullShardInOneProcess(model, training.method) if isinstance(training.method, int) else Uncompressed(model)
     hosts = range(1 if training.method == ALONE else HOSTS)
     for step in range(training.steps):
-        set_weights(computing, shard.gathered())
+        gather_(computing, model)
         shard.reduce([gradients_of(problem.loss(computing, step, host), computing) for host in hosts])
         if not nn.utils.clip_grad_norm_(model.parameters(), config.training.clip_norm, foreach=True).isfinite():
             return math.inf
         optimizer.step()
         schedule.step()
-        shard.after_step()
     return problem.held_out_loss(model)
 
 
 @torch.no_grad()
-def set_weights(model: nn.Module, weights: dict[str, Tensor]) -> None:
-    for name, parameter in model.named_parameters():
-        parameter.copy_(weights[name])
+def gather_(computing: nn.Module, owners: nn.Module) -> None:
+    for gathered, owned in zip(computing.parameters(), owners.parameters(), strict=True):
+        gathered.copy_(owned.bfloat16())
 
 
 def gradients_of(loss: Tensor, model: nn.Module) -> dict[str, Tensor]:

@@ -85,6 +85,7 @@ def new_parser() -> argparse.ArgumentParser:
     add("--sharded", action="store_true", help="shards a single case by FSDP inside each host")
     add("--full-shard", action="store_true", help="shards it over all hosts")
     add("--zero", type=int, choices=(1, 2, 3), help="shards it by this stage of DeepSpeed's ZeRO; default for the table: 2 and 3")
+    add("--learning-rate", type=float, default=Case.learning_rate, help="in a full shard, it decides the bits of the weights")
     add("--zero-set", dest="zero_settings", default=[], help="settings of DeepSpeed's zero_optimization", **settings)
     add("--explain", action="store_true", help="lists where the launches and the time of a single case go")
     add("--sanitize", action="store_true", help="looks for races between the streams of a single case")

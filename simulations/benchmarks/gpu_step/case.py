@@ -46,6 +46,7 @@ class Case:
         pcie: nccl's bus bandwidth inside a host without NVLink, in GB/s; None for the card's own.
         zero: the stage of ZeRO, if DeepSpeed makes the full shard in place of FSDP. ``TORCH`` then stands for DeepSpeed alone.
         zero_settings: further ones for DeepSpeed's ``zero_optimization``.
+        learning_rate: in a full shard, the rate whose measured bits the weights' changes take.
     """
 
     model: str | Shapes = "tiny"
@@ -72,6 +73,7 @@ class Case:
     full_shard: bool = False
     zero: int | None = None
     zero_settings: Mapping[str, Any] = field(default_factory=dict)
+    learning_rate: float = 2e-5
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
@@ -85,6 +87,8 @@ class Case:
             raise ValueError(f"a steady step needs steps of at least {self._fewest_steps}, got {self.steps}")
         if self.pcie is not None and not self.pcie > 0:
             raise ValueError(f"pcie is a bandwidth in GB/s, and must be above 0, got {self.pcie}")
+        if not self.learning_rate > 0:
+            raise ValueError(f"learning_rate must be above 0, got {self.learning_rate}")
         if self.sharded and isinstance(self.shapes, Architecture):
             raise ValueError(f"{self.model} has no blocks to shard: leave it whole, or take a model like llama-1b")
         if self.full_shard and not self.sharded:

@@ -46,7 +46,13 @@ def full_shard_table(rows: Sequence[tuple[Result, Result, Result]]) -> str:
             line = [ours.case.model, _gpus(ours.case), str(link), *(f"{number:.2f}" for number in seconds)]
             line += [f"{_bits(ours):.2f} ({_bits(by_torch):.1f})", f"{ours.counts.launches['exchange']:,}"]
             lines.append([*line, f"{reserved[0]:.1f} ({reserved[1]:.1f})", f"{copy_bytes / 1e9:.1f}"])
-    return markdown(heads, lines)
+    return markdown(heads, lines) + _rate_line(rows[0][0].case)
+
+
+def _rate_line(case: Case) -> str:
+    if not case.full_shard or case.is_torch_alone:
+        return ""
+    return f"\n\nThe weights' changes have the bits that were measured for a learning rate of {case.learning_rate:g}."
 
 
 def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
@@ -65,7 +71,7 @@ def zero_table(rows: Sequence[tuple[Result, Result]]) -> str:
                 [f"{each.memory.reserved[link].total() / 1e9:.1f}" for each in results],
             ]
             lines.append([name_of(case), _gpus(case), str(link), *(f"{ours} ({theirs})" for ours, theirs in cells)])
-    return markdown(heads, lines)
+    return markdown(heads, lines) + _rate_line(rows[0][0].case)
 
 
 def _bits(result: Result) -> float:
@@ -188,7 +194,7 @@ def _gpus(case: Case) -> str:
 
 def summary(result: Result) -> Iterator[str]:
     """Yields the tables of a single case."""
-    yield counts_table([result])
+    yield counts_table([result]) + _rate_line(result.case)
     heads = ["Gbit/s", "modelled step, s", "limit", "step ÷ limit", "the link's time"]
     numbers = {
         link: (each.step_seconds, each.limit_seconds, each.ratio, each.link_seconds) for link, each in result.times.items()

@@ -79,7 +79,7 @@ def train(case: Case) -> tuple[Trace, float]:
     all_send_by_gloo = find_spec("disttrain.worlds.host_world") is not None
     if case.zero:
         with_deepspeed.import_deepspeed()
-    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus, has_triton=case.kernels))
+    install(Cluster(case.hosts, case.gpus, all_send_by_gloo, case.bus, has_triton=case.kernels), case.learning_rate)
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)

@@ -65,7 +65,7 @@ def alone_and_attached():
     os.environ |= {"LOCAL_RANK": str(int(os.environ["RANK"]) % 2), "LOCAL_WORLD_SIZE": "2"}
     os.environ |= {"GROUP_RANK": str(int(os.environ["RANK"]) // 2), "TORCHELASTIC_RUN_ID": "test"}
     alone = fitted()
-    with under_attach(*EXACT, "strategy.weight_bits=exact", host_size=2, also=("lightning.",)) as said:
+    with under_attach(*EXACT, host_size=2, also=("lightning.",)) as said:
         torch.testing.assert_close(fitted(), alone)
     return str(said)
 

@@ -50,7 +50,8 @@ def small_blocks():
     """Lets a small model have several blocks, buckets and messages."""
     with (
         small_messages(),
-        patch.object(stage3_weights, "GROUP_ENTRIES", 5000),
+        patch.object(stage3_weights, "MOST_ENTRIES", 5000),
+        patch.object(stage3_weights, "GATHERED_ENTRIES", 5000),
         patch.object(flat_gradients, "BUCKET_ENTRIES", 5000),
     ):
         yield
@@ -169,6 +170,22 @@ class ZeroLoop:
                 weight.clamp_(-0.05, 0.05)
         elif self.habits.writes == "one process" and dist.get_rank() == 1:
             getattr(weight, "ds_tensor", weight).data.mul_(0.5)
+
+    def check_every_module(self):
+        """From now on, each layer must compute with bitwise the weights that its owners have. Returns a list of the checks."""
+        checked = []
+
+        def check(layer, *_):
+            for parameter in layer.parameters():
+                shards = parameter.ds_tensor.new_empty(dist.get_world_size() * len(parameter.ds_tensor))
+                deepspeed.comm.allgather_fn(shards, parameter.ds_tensor.detach())
+                assert torch.equal(parameter.flatten(), shards[: parameter.ds_numel])
+                checked.append(layer)
+
+        for layer in self.model.modules():
+            if isinstance(layer, torch.nn.Linear | torch.nn.LayerNorm):
+                self.undo.enter_context(layer.register_forward_pre_hook(check))
+        return checked
 
     def masters(self):
         """The optimizer's float32 weights, by name."""

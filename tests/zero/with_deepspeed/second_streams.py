@@ -13,7 +13,7 @@ from simulations.benchmarks.gpu_step import with_deepspeed
 
 def small_blocks():
     """Lets a tiny model have several buckets and groups, as a real one has."""
-    flat_gradients.BUCKET_ENTRIES = stage3_weights.GROUP_ENTRIES = 2**20
+    flat_gradients.BUCKET_ENTRIES = stage3_weights.MOST_ENTRIES = 2**20
 
 
 def with_a_second_stream(use):

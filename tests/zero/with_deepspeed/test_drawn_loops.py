@@ -1,4 +1,4 @@
-"""Whatever a loop does, it ends as under DeepSpeed alone if nothing is compressed. Otherwise all compute with one model."""
+"""Whatever a loop does, it ends as under DeepSpeed alone if nothing is compressed. Its passes always have exact weights."""
 
 import pytest
 import torch
@@ -12,9 +12,9 @@ STEPS = 4
 TOLERANCES = {"fp32": 1e-4, "fp16": 4e-3, "bf16": 3e-2}
 STRATEGIES = [
     {"strategy": "quantized"},
-    {"strategy": "quantized", "bits": 2, "weight_bits": 2},
+    {"strategy": "quantized", "bits": 2},
     {"strategy": "ef21"},
-    {"strategy": "econtrol", "weight_bits": "exact"},
+    {"strategy": "econtrol"},
     {"strategy": "compressed", "warmup_steps": 1},
     {"strategy": "ddp_cast", "weight_bits": "no_copy"},
 ]
@@ -70,10 +70,14 @@ def three_ways(world, per_host, habits, compressing):
         for strategy in (None, EXACT, compressing):
             with ZeroLoop(strategy, habits if strategy else for_the_reference(habits)) as loop:
                 first = loop.flat_masters()
+                keeps_written_weights = habits.writes == "one process"  # DeepSpeed's own gathered ones may then be stale
+                checked = loop.check_every_module() if habits.stage == 3 and not keeps_written_weights else [None]
                 loop.train(STEPS)
+                assert checked
                 ends.append({"moved": loop.flat_masters() - first, "seen": torch.tensor(loop.seen)})
                 loop.habits = habits._replace(writes="")
                 ends[-1]["loss"] = loop.train(1, first=STEPS).evaluate()
+                assert habits.stage == 3 or loop.are_exact(dict(loop.model.named_parameters()))
     return ends
 
 

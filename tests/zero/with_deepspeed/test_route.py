@@ -37,7 +37,7 @@ def bytes_of_three_steps(world, habits, has_a_reference):
     found = []
     for settings in (None, QUANTIZED):
         reference = ZeroLoop(settings, habits, trains=False) if has_a_reference else None
-        with ZeroLoop(settings, habits) as loop:
+        with ZeroLoop(settings, habits, optimizer=partial(torch.optim.AdamW, lr=2e-5)) as loop:
             for step in range(6):
                 if step == 3:
                     before = bytes_sent_at_the_end()
@@ -53,10 +53,10 @@ def bytes_of_three_steps(world, habits, has_a_reference):
 
 
 @pytest.mark.parametrize(("stage", "passes", "has_a_reference"), [(1, 2, False), (2, 3, False), (3, 3, False), (3, 1, True)])
-def test_a_step_sends_its_gradients_and_weights_once_in_four_bits(workers, stage, passes, has_a_reference):
-    habits = ZeroHabits(stage, "fp32", WIDE, passes)
+def test_a_step_sends_its_gradients_and_weights_once(workers, stage, passes, has_a_reference):
+    habits = ZeroHabits(stage, "bf16", WIDE, passes)
     for alone, ours, counted, estimated, parameters in workers(2, bytes_of_three_steps, habits, has_a_reference):
-        assert 4 < 8 * ours / 3 / parameters < 5
+        assert 2.1 < 8 * ours / 3 / parameters < 3.2
         assert counted == pytest.approx(ours, rel=0.03)
         assert has_a_reference or estimated == pytest.approx(alone, rel=0.03)
 
@@ -73,9 +73,9 @@ def test_without_room_for_the_sums_each_pass_sends_them_and_the_run_says_so(work
     assert sum("each pass sends them" in each for each in workers(2, without_room_for_sums)[0]) == 1
 
 
-def with_gathers(world, habits, gathers):
+def with_gathers(world, habits, gathers, weight_bits):
     connect(2)
-    with ZeroLoop(QUANTIZED, habits) as loop:
+    with ZeroLoop(QUANTIZED | {"weight_bits": weight_bits}, habits) as loop:
         loop.step(0)
         before = bytes_leaving_the_host(2), loop.handle.traffic.host_bytes
         for step in range(1, 6):
@@ -87,17 +87,18 @@ def with_gathers(world, habits, gathers):
 
 
 @pytest.mark.parametrize(
-    ("threshold", "gathers", "source"),
+    ("threshold", "gathers", "weight_bits", "source"),
     [
-        (100, [], ""),
-        (10**6, [], "DeepSpeedEngine.step at loops.py"),
-        (100, [3, 5], "GatheredParameters.__enter__ at test_route.py"),
+        (100, [3, 5], "exact", ""),
+        (10**6, [], "exact", ""),
+        (10**6, [], "no_copy", "DeepSpeedEngine.step at loops.py"),
+        (100, [2, 3, 4, 5], "no_copy", "GatheredParameters.__enter__ at test_route.py"),
     ],
     ids=str,
 )
-def test_a_large_collective_that_passes_the_route_by_is_counted_and_named(workers, threshold, gathers, source):
+def test_a_large_collective_that_passes_the_route_by_is_counted_and_named(workers, threshold, gathers, weight_bits, source):
     habits = ZeroHabits(width=WIDE, zero=(("stage3_param_persistence_threshold", threshold),))
-    ratio, line = workers(4, with_gathers, habits, gathers)[0]
+    ratio, line = workers(4, with_gathers, habits, gathers, weight_bits)[0]
     assert ratio == pytest.approx(1, rel=0.05)
     assert source in line if source else not line, line
 
@@ -135,7 +136,7 @@ def with_odd_values(world, stage):
     connect(2)
     habits = ZeroHabits(stage, unused="always")
     model = model_of(habits)
-    model.blocks[0].experts[0].weight.data[0, 0] = -torch.inf if stage == 2 else 0.0
+    model.blocks[0].experts[0].weight.data[0, 0] = -torch.inf
     with ZeroLoop(QUANTIZED, habits, model=model, optimizer=partial(torch.optim.Adam, lr=3e-3)) as loop:
         for master in loop.engine.optimizer.fp32_partitioned_groups_flat[:1] if (stage, world.rank) == (3, 3) else ():
             master.data[-1] = torch.nan

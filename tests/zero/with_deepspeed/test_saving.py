@@ -1,16 +1,14 @@
 """What is saved or gathered is exact, and checkpoints stay DeepSpeed's."""
 
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 
 import disttrain
-from disttrain.zero import meeting
-from disttrain.zero.engines import initialize_anew
 from tests.full_shard.loops import EXACT, QUANTIZED
+from tests.sockets import bytes_leaving_the_host
 from tests.zero.with_deepspeed.loops import ZeroHabits, ZeroLoop, connect, engine_of, logged, model_of, small_blocks
 from tests.zero.with_deepspeed.on_cpus import deepspeed
 
@@ -95,7 +93,8 @@ def gathered_after_an_evaluation(world):
             loop.train(4, first).evaluate()
             left = {name: each for name, each in loop.model.named_parameters() if each.numel()}
             masters = loop.masters()
-            assert not all(torch.equal(each, masters[name].bfloat16()) for name, each in left.items())
+            assert left
+            assert all(torch.equal(each, masters[name].bfloat16()) for name, each in left.items())
             with deepspeed.zero.GatheredParameters([*loop.model.parameters(), *others]):
                 assert loop.are_exact(loop.model.state_dict())
 
@@ -127,49 +126,75 @@ def test_a_write_reaches_the_copy_before_the_next_pass(workers):
         assert len(set(alone)) == 4
 
 
-def state_dicts_of_stage_2(world):
+def one_process_alone(world, stage):
     connect(2)
-    with patch.object(meeting, "FIRST_WAIT_SECONDS", 60.0), ZeroLoop(QUANTIZED, ZeroHabits(2), optimizer=ADAMW) as loop:
-        assert not loop.train(3).are_exact(dict(loop.model.named_parameters()))
-        assert loop.are_exact(loop.model.state_dict())
-        loop.train(1, first=3).model.blocks.state_dict()
-        assert loop.are_exact(dict(loop.model.named_parameters())), "after the state dict of a part"
-
-        loop.train(1, first=4)
-        loop.model.first.weight.data.fill_(world.rank)
-        state = loop.model.state_dict()
-        assert (state["first.weight"] == world.rank).all(), "a write is lost"
-        assert loop.are_exact(state | {"first.weight": loop.masters()["first.weight"]})
-        after_a_write = loop.train(1, first=5).evaluate()
-
-        seen = []
-        initialize_anew(lambda _, model: seen.append(loop.are_exact(dict(model.named_parameters()))), None, model=loop.model)
-        assert seen == [True], "before a new engine takes the weights"
-    return after_a_write
+    with ZeroLoop(QUANTIZED, ZeroHabits(stage), optimizer=ADAMW) as loop:
+        loop.train(3)
+        assert loop.are_exact(loop.model.state_dict() if world.rank == 3 else dict(loop.model.named_parameters()))
 
 
-def test_a_state_dict_of_stage_2_is_exact_if_all_processes_ask_for_it(workers):
-    assert len(set(workers(4, state_dicts_of_stage_2))) == 1
+@pytest.mark.parametrize("stage", [1, 2])
+def test_the_model_of_one_process_is_exact_after_any_step(workers, stage):
+    workers(4, one_process_alone, stage)
 
 
-def one_process_alone(world):
+def written_into_the_model(world, writers):
+    """Nothing is rounded. The unused weight is written where its owner's partition does not change at all."""
     connect(2)
-    with patch.object(meeting, "FIRST_WAIT_SECONDS", 0.1), logged() as messages:
-        with ZeroLoop(QUANTIZED, ZeroHabits(2, "fp32"), optimizer=ADAMW) as loop:
-            loop.train(2)
-            for step in (2, 3):
-                before = loop.flat_masters()
-                after = loop.train(1, first=step).flat_masters()
-                if world.rank == 3:
-                    saved = torch.cat([each.flatten() for each in loop.model.state_dict().values()])
-                    assert 0 < (saved - after).norm() < 0.15 * (after - before).norm()
-        assert loop.are_exact(dict(loop.model.named_parameters())), "after finish()"
-        with ZeroLoop(QUANTIZED | {"weight_bits": "exact"}, ZeroHabits(2), optimizer=ADAMW) as loop:
-            loop.train(3)
-            state = loop.model.state_dict() if world.rank == 3 else dict(loop.model.named_parameters())
-            assert loop.are_exact(state)
-    return sum("strategy.weight_bits=exact" in each for each in messages)
+    ends = []
+    with small_blocks(), logged() as messages:
+        for settings in (None, EXACT):
+            with ZeroLoop(settings, ZeroHabits(2, "fp32", unused="always")) as loop:
+                for step in range(4):
+                    for weight in (loop.model.first.weight, loop.model.blocks[2].experts[0].weight):
+                        weight.data.mul_(0.5 if world.rank in writers else 1)
+                    loop.step(step)
+                    assert loop.are_exact(dict(loop.model.named_parameters()))
+                ends.append(loop.masters())
+    torch.testing.assert_close(*ends)
+    return sum("have differed before a step" in each for each in messages)
 
 
-def test_a_process_that_asks_for_a_state_dict_alone_is_warned_once(workers):
-    assert workers(4, one_process_alone) == [0, 0, 0, 1]
+@pytest.mark.parametrize(("writers", "is_told"), [([0, 1, 2, 3], False), ([2, 3], True), ([1], True)])
+def test_under_stage_2_a_write_into_the_model_ends_as_under_deepspeed_alone(workers, writers, is_told):
+    assert workers(4, written_into_the_model, writers) == [is_told, 0, is_told, 0]
+
+
+def with_and_without(world, stage, folder):
+    connect(2)
+    habits = ZeroHabits(stage)
+    with ZeroLoop(QUANTIZED, habits, optimizer=ADAMW) as straight, ZeroLoop(QUANTIZED, habits, optimizer=ADAMW) as busy:
+        for step in range(3):
+            straight.step(step)
+            busy.step(step)
+            busy.evaluate()
+            busy.engine.save_checkpoint(folder)
+            busy.engine.load_checkpoint(folder)
+            busy.engine.save_16bit_model(folder)
+        assert torch.equal(busy.flat_masters(), straight.flat_masters())
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_saves_loads_and_evaluations_change_no_later_result(workers, tmp_path, stage):
+    workers(4, with_and_without, stage, tmp_path)
+
+
+def gathered_again(world, folder):
+    connect(2)
+    with ZeroLoop(QUANTIZED, ZeroHabits(width=512), optimizer=ADAMW) as loop:
+        loop.train(2).evaluate()
+        before = bytes_leaving_the_host(2)
+        with deepspeed.zero.GatheredParameters(list(loop.model.parameters())):
+            whole = {name: each.clone() for name, each in loop.model.named_parameters()}
+        for name, parameter in loop.model.named_parameters():
+            with deepspeed.zero.GatheredParameters([parameter]):
+                assert torch.equal(parameter, whole[name])
+        loop.engine.save_16bit_model(folder)
+        loop.evaluate()
+        sent = bytes_leaving_the_host(2) - before
+        assert loop.are_exact(whole)
+    return 8 * sent / sum(each.numel() for each in whole.values())
+
+
+def test_gathering_evaluating_and_saving_send_nothing_that_the_host_has(workers, tmp_path):
+    assert max(workers(4, gathered_again, tmp_path)) < 0.1

@@ -7,11 +7,12 @@
 - `groups.py` has the process groups and their communicators.
 - `routes.py` knows which bytes leave a host, and `peers.py` what the absent workers say.
 - `relay.py` stands in for the followers of a sharded host whose messages pass through its leader.
-- `fused.py` stands in for Triton.
+- `fused.py` stands in for Triton, and `changes.py` for the sizes of the weights' messages.
 - `recorder.py` writes the trace.
 """
 
 from simulations.benchmarks.gpu_step.machine import (
+    changes,
     cuda,
     devices,
     dispatch,
@@ -26,7 +27,7 @@ from simulations.benchmarks.gpu_step.machine import (
 from simulations.benchmarks.gpu_step.machine.routes import Cluster
 
 
-def install(cluster: Cluster) -> None:
+def install(cluster: Cluster, learning_rate: float) -> None:
     """Turns this process into the cluster's first worker, for good."""
     tensors.install()
     devices.install()
@@ -37,4 +38,5 @@ def install(cluster: Cluster) -> None:
     groups.install(cluster)
     relay.install()
     fused.install(cluster.has_triton)
+    changes.install(learning_rate)
     dispatch.install()

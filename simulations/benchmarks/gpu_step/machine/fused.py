@@ -5,6 +5,7 @@ sanitizer takes a kernel to touch all of a tensor of which it touches some rows.
 """
 
 import os
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -19,6 +20,9 @@ HOST_SECONDS = 30e-6
 """The host's time for a launch through Triton. An assumption."""
 BANDWIDTH_SHARE = 0.5
 """The share of the memory's bandwidth that the kernels reach. An assumption."""
+BANDWIDTH_SHARE_FOR_WEIGHTS = 0.2
+"""The same for the lossless code, whose sums and scans take more instructions for each byte. An assumption."""
+WRITTEN_FOR_WEIGHTS = ("sizes", "message", "rows", "errors")
 WRITTEN = {"encode": ("payloads", "new_error", "new_estimate"), "decode": ("out",), "copy": ("target",)}
 READ_TWICE = ("g", "table", "error", "estimate")
 """The encoder passes over these twice. The tiles that a GPU codes at a time need not fit into its cache."""
@@ -35,6 +39,12 @@ def install(has_triton: bool) -> None:
     on_gpu.why_unavailable = lambda: None
     start_check.check_kernels = lambda *_: None
     launches.run = _run
+    if find_spec("disttrain.compression.exact") is not None:
+        from disttrain.compression.exact import backends, launches as exact_launches
+
+        backends.why_unavailable = lambda: None
+        backends.check_kernels = lambda *_: None
+        exact_launches.run = _run_for_weights
 
 
 def _run(launch: Any) -> None:
@@ -53,10 +63,24 @@ def _run(launch: Any) -> None:
         elif isinstance(argument, Tensor):
             accessed.append(argument)
             num_bytes += _passes(launch, name) * argument.nbytes
-    seconds = COSTS.KERNEL_SECONDS + num_bytes / (BANDWIDTH_SHARE * COSTS.MEMORY_BYTES_PER_SECOND)
+    _launch(launch.kernel, num_bytes, BANDWIDTH_SHARE, read, written)
+
+
+def _run_for_weights(kernel: str, num_programs: int, form: Any, **arguments: Any) -> None:
+    """The decoder skips the row of its own process, and reads and writes the others."""
+    tensors = {name: each for name, each in arguments.items() if isinstance(each, Tensor)}
+    written = [each for name, each in tensors.items() if name in WRITTEN_FOR_WEIGHTS]
+    num_bytes = sum(each.nbytes for each in tensors.values())
+    if "rows" in tensors:
+        num_bytes += tensors["rows"].nbytes - 2 * tensors["rows"][0].nbytes
+    _launch(f"{kernel} of weights", num_bytes, BANDWIDTH_SHARE_FOR_WEIGHTS, list(tensors.values()), written)
+
+
+def _launch(kernel: str, num_bytes: int, share: float, read: list[Tensor], written: list[Tensor]) -> None:
+    seconds = COSTS.KERNEL_SECONDS + num_bytes / (share * COSTS.MEMORY_BYTES_PER_SECOND)
     RECORDER.work(HOST_SECONDS - COSTS.LAUNCH_SECONDS)  # the recorder adds CUDA's own part
-    with torch.cuda.device(launch.device):
-        launch_kernel(f"triton {launch.kernel}", Cost(1, num_bytes, seconds), read, written)
+    with torch.cuda.device(written[0].device):
+        launch_kernel(f"triton {kernel}", Cost(1, num_bytes, seconds), read, written)
     for tensor in written:
         with_data(tensor)
 

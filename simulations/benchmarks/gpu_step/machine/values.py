@@ -24,13 +24,14 @@ KEEPING = {
 class Contents:
     """The value of an allocation. ``exact`` has all entries of a small one that the host has written, until it changes."""
 
-    __slots__ = ("_dtype", "_num_bytes", "_value", "exact")
+    __slots__ = ("_dtype", "_num_bytes", "_value", "exact", "num_writes")
 
     def __init__(self, num_bytes: int) -> None:
         self._num_bytes = num_bytes
         self._value: Value = DATA
         self._dtype: torch.dtype | None = None  # None until something is written
         self.exact: Tensor | None = None
+        self.num_writes = 0
 
     def value(self, view: Tensor) -> Value:
         return self._value if view.dtype == self._dtype or not self._value else DATA
@@ -40,6 +41,7 @@ class Contents:
         self._value = value if is_all or value == self.value(view) else DATA
         self._dtype = view.dtype
         self.exact = None
+        self.num_writes += 1
 
 
 def as_read(value: Value, dtype: torch.dtype) -> bool | int | float:
