@@ -96,7 +96,7 @@ class Stage3Weights:
     @cached_property
     def _places(self) -> dict[Any, tuple[CopiedShards, int]]:
         """Each parameter's part of the copy, and its index there. The copy gets its memory at the first gather."""
-        places = {}
+        places: dict[Any, tuple[CopiedShards, int]] = {}
         for batch in self._batches:
             formats = [ShardFormat(shard_entries(each), each.ds_tensor.dtype, each.ds_tensor.dtype) for each in batch]
             with self._streams.stream(self._computing):

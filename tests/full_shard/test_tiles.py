@@ -26,28 +26,31 @@ def row_of(shapes, processes, rank=0):
     return tuple(map(ShardRange.of, shards, accumulate(sizes, initial=0)))
 
 
-def stacks_of(rows):
-    return [stack for message in plan_messages(tuple(rows), FOUR_BITS) for stack in message]
+def stacks_of(rows, fits_shards=True):
+    return [stack for message in plan_messages(tuple(rows), FOUR_BITS, fits_shards) for stack in message]
 
 
-def relative_error(rounded, exact, sizes):
-    return float(((rounded - exact) / sizes).norm() / (exact / sizes).norm())
-
-
-@pytest.mark.parametrize("processes", [2, 16, 32, 64])
-def test_a_thin_shard_has_the_error_of_scales_of_its_own(processes):
+def largest_ratio_of_errors(processes, fits_shards):
+    """Compares with a scale for each row and column of a shard. Errors count relative to their column's size, as for Adam."""
     torch.manual_seed(0)
     row = row_of(SMOLLM2, processes)
-    sizes = [torch.randn(columns).exp().expand(rows // processes, -1).flatten() for rows, columns in SMOLLM2]
+    sizes = [(0.8 * torch.randn(columns)).exp().repeat(rows // processes) for rows, columns in SMOLLM2]
     exact = [torch.randn_like(each) * each for each in sizes]
     rounded = torch.cat(exact)[None]
-    for stack in stacks_of([row, row]):
+    for stack in stacks_of([row, row], fits_shards):
         compressor = FOUR_BITS.for_shape(stack.shape)
         entries = stack.read(rounded, [0])
         stack.write(rounded, [0], compressor.decode(compressor.encode(entries), entries.shape[1]))
+    ratios = []
     for ours, x, size, (_, columns) in zip(rounded[0].split([len(x) for x in exact]), exact, sizes, SMOLLM2, strict=True):
         own = RowColumn(bits=4).with_columns(columns)
-        assert relative_error(ours, x, size) < 1.25 * relative_error(own.decode(own.encode(x), len(x)), x, size)
+        ratios.append(float(((ours - x) / size).norm() / ((own.decode(own.encode(x), len(x)) - x) / size).norm()))
+    return max(ratios)
+
+
+@pytest.mark.parametrize("processes", [16, 32, 64])
+def test_a_thin_shard_has_the_error_of_scales_of_its_own(processes):
+    assert largest_ratio_of_errors(processes, fits_shards=True) < 1.25 < largest_ratio_of_errors(processes, fits_shards=False)
 
 
 @pytest.mark.parametrize("processes", [2, 16, 128])

@@ -1,12 +1,16 @@
 """Checks that a device decodes gradients to the CPU's bits, and times their coding in plain torch and with Triton's kernels."""
 
 import time
+from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 
 import torch
 from torch import Tensor
 
 from disttrain.compression.base import Recurrence
+from disttrain.compression.exact import backends, launches
+from disttrain.compression.exact.layout import format_of
 from disttrain.compression.row_column import in_torch, on_gpu
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
 from disttrain.compression.row_column.kernels import STATES
@@ -35,11 +39,15 @@ def check_coding(device: torch.device) -> str:
 def _why_kernels_do_not_run(device: torch.device) -> str | None:
     """Checks every number of bits, and every dtype. Kernels that run and are wrong raise, because that is worth a report."""
     cases = [(bits, torch.float32) for bits in SPACING if bits != TILE.bits] + [(TILE.bits, dtype) for dtype in DTYPES]
+    checks: dict[str, Callable[[], None]] = {}
     for bits, dtype in cases:
+        checks[f"{bits} bits of {dtype}"] = partial(check_kernels, device, TILE._replace(bits=bits), dtype, STATES)
+    checks |= {f"weights of {dtype}": partial(backends.check_kernels, launches, device, format_of(dtype)) for dtype in DTYPES}
+    for name, check in checks.items():
         try:
-            check_kernels(device, TILE._replace(bits=bits), dtype, STATES)
+            check()
         except KernelMismatch as error:
-            raise Mismatch(f"with Triton's kernels for {bits} bits of {dtype}, {error}; such runs use plain torch") from error
+            raise Mismatch(f"with Triton's kernels for {name}, {error}; such runs use plain torch") from error
         except Exception as error:  # as at a run's start, which then takes plain torch
             return f"Triton does not work here ({on_gpu.summary_of(error)})"
     return None

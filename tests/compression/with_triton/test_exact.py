@@ -1,12 +1,15 @@
 """Triton's kernels of the exact code give plain torch's bytes, in one launch each."""
 
+import importlib.util
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression.exact import backends, code, launches
+from disttrain.compression import exact
+from disttrain.compression.exact import backends, code, in_torch, launches, triton_kernels
 from disttrain.compression.exact.layout import BLOCK, format_of
 from tests.compression import changes
 from tests.compression.fused import gpu_for_kernels
@@ -18,6 +21,29 @@ def test_the_kernels_pass_their_check(gpu, dtype, caplog):
     backends._checked.cache_clear()
     assert backends.backend_for(torch.empty(1, device=CUDA), format_of(dtype)) is launches
     assert not caplog.messages
+
+
+FAULTS = {
+    "a wrong size": ("+ tl.sum(widths + length_bits) + 31)", "+ tl.sum(widths + length_bits) + 63)", "a measurement"),
+    "a lost bit": ("symbols - 1, widths)", "(symbols - 1) | 1, widths)", "a message"),
+    "a forgotten stride": ("_entries_at(rows + row * rows_stride,", "_entries_at(rows,", "a decoded vector"),
+    "an unread checksum": ("_checksum(values, block) - expected", "0 * expected", "a checksum's verdict"),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_leaves_the_run_in_plain_torch(gpu, monkeypatch, tmp_path, caplog, name):
+    right, wrong, said = FAULTS[name]
+    source = Path(triton_kernels.__file__).read_text(encoding="utf-8")
+    assert right in source
+    file = tmp_path / "faulty_exact_kernels.py"
+    file.write_text(source.replace(right, wrong), encoding="utf-8")
+    spec = importlib.util.spec_from_file_location(file.stem, file)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    monkeypatch.setattr(exact, "triton_kernels", module)
+    assert backends._checked.__wrapped__(launches, CUDA, format_of(torch.bfloat16)) is in_torch
+    assert said in caplog.text
 
 
 @settings(max_examples=25)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from disttrain.compression.base import Recurrence
-from disttrain.compression.row_column import in_torch, launches, on_gpu
+from disttrain.compression.row_column import in_torch, launches, on_gpu, start_check
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
 from disttrain.compression.row_column.scattered import MOST_TENSORS, NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.core.parameters import lay_out
@@ -57,6 +57,15 @@ def test_tiles_of_all_sides_are_coded_and_decoded_as_by_torch(bits, height, widt
     out = torch.full_like(g, torch.nan).cuda()
     on_gpu.add_decoded_(out, payloads[:, None], [1.0], geometry, clears=True)
     assert_same_bits(out, mean_of(payloads[:, None], geometry))
+
+
+@pytest.mark.parametrize(("height", "bits", "kinds"), [(1, 4, ()), (3, 2, ("error", "estimate")), (9, 3, ()), (28, 4, ())])
+def test_tiles_of_any_height_pass_the_check_at_the_start(height, bits, kinds):
+    """A thin shard's tiles end inside a block of the kernels."""
+    geometry = Geometry.of_tiles(3, height, 64, bits)
+    start_check.check_kernels(torch.device("cuda", 0), geometry, torch.bfloat16, kinds)
+    g = vectors(geometry, 2)
+    assert_coded_as_by_torch(encoded(on_gpu, g.cuda(), geometry), g, geometry)
 
 
 EXTREMES = {

@@ -114,8 +114,9 @@ def test_autos_memory_has_the_state_of_its_rounds_even_where_it_takes_gradients(
     assert not fits("auto")
 
 
-def plan_of_a_full_shard(capsys, sharding="full", memory=None):
-    loaded = load_config_or_model(str(CONFIG), [*LARGE[:-1], f"training.sharding={sharding}", "strategy.name=quantized"], "1s")
+def plan_of_a_full_shard(capsys, sharding="full", memory=None, settings=()):
+    settings = [*LARGE[:-1], f"training.sharding={sharding}", "strategy.name=quantized", *settings]
+    loaded = load_config_or_model(str(CONFIG), settings, "1s")
     plan(loaded, 4, "10gbit", None, "1s", None, memory, 2)
     return capsys.readouterr().out
 
@@ -125,15 +126,21 @@ def gigabytes(text):
     return float(number) * {"MB": 1e-3, "GB": 1}[unit]
 
 
-def test_a_full_shard_is_planned_with_its_bits_and_its_copy(capsys):
-    said = plan_of_a_full_shard(capsys)
+@pytest.mark.parametrize(
+    ("precision", "lr", "weight_bits", "entry_bytes"), [("fp32", 2e-5, 16.5, 4), ("bf16", 2e-5, 1.14, 2), ("bf16", 3e-4, 3.67, 2)]
+)
+def test_a_full_shard_is_planned_with_its_bits_and_its_copy(capsys, precision, lr, weight_bits, entry_bytes):
+    said = plan_of_a_full_shard(capsys, settings=[f"training.precision={precision}", f"optimizer.lr={lr}"])
+    assert f"at a rate of {lr:g}" in " ".join(said.split())
     parameters = int(re.search(r"([\d,]+) parameters", said)[1].replace(",", "")) / 1e9
     sent = {name: gigabytes(size) for name, size in re.findall(r"^(\S.*?) +[\d.]+ m?s +\d+% +(\S+ .B)", said, re.MULTILINE)}
     bits = {name: 8 * size / parameters / (3 / 4) for name, size in sent.items()}
-    assert 8 < bits["quantized"] < 8.8
-    assert bits["ddp_cast"] == pytest.approx(16 + 32, rel=0.03)
+    assert bits["quantized"] == pytest.approx(4.2 + weight_bits, rel=0.03)
+    assert bits["ddp_cast"] == pytest.approx(16 + weight_bits, rel=0.03)
     assert bits["quantized weight_bits=no_copy"] == pytest.approx(4.2 + 2 * 32, rel=0.03)
-    assert gigabytes(re.search(r"^copy +(\S+ .B)", said, re.MULTILINE)[1]) == pytest.approx(4 * parameters / 2, rel=0.05)
+    assert gigabytes(re.search(r"^copy +(\S+ .B)", said, re.MULTILINE)[1]) == pytest.approx(
+        entry_bytes * parameters / 2, rel=0.05
+    )
     assert "for each of the 8 devices that share a model" in said
     assert re.search(r"use +strategy.name=quantized\n", said)
 
