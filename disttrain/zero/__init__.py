@@ -5,7 +5,8 @@ the inner functions that we use, and the versions and settings that are supporte
 
 Begin with `route.py`, which `attach.py` gives to the engines and Trainers of ``disttrain.attach``.
 
-- ZeRO-3 divides each parameter among all processes. `stage3_gradients.py` and `stage3_weights.py` are for it.
+- ZeRO-3 divides each parameter among all processes. `stage3_gradients.py` and `stage3_weights.py` are for it, and
+  `gathered_parameters.py` spares it a broadcast.
 - ZeRO-1 and 2 divide the flat vector of each group of parameters, which `flat_groups.py` describes. `flat_gradients.py` and
   `flat_weights.py` are for them. `flat_sums.py` has a host's sums of their gradients, and
   `streams.py` orders those kernels between a model's streams.

@@ -65,7 +65,7 @@ class FlatWeights:
             parts.append(CopiedPart.of_rows(self._exchange.hosts, group.copy, new=group.own.clone()))
             group.own.copy_(old)
         self._copy.find_changes(parts, compares=True)
-        if self._copy.find_changes(parts).differed:  # this sends the first call's messages, and has their verdict
+        if self._copy.find_changes(parts).differed:  # this sends the first call's messages, and reads their checksums
             self._exchange.log_once(HAVE_DIFFERED)
         for group, part in zip(self._groups, parts, strict=True):
             self._copy.refresh(part)

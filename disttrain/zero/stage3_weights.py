@@ -29,6 +29,7 @@ from disttrain.driver.gain import BaselineTraffic
 from disttrain.strategies.full_shard.exchange import FullShard
 from disttrain.strategies.full_shard.weights import CopiedShards, ShardFormat
 from disttrain.zero.backend import ring_bytes
+from disttrain.zero.gathered_parameters import skip_needless_broadcasts
 from disttrain.zero.stage3_shards import own_row, shard_bytes, shard_entries, whole_parameters
 from disttrain.zero.support import IN_BFLOAT16, gatherer_of, library, trains
 
@@ -80,7 +81,8 @@ class Stage3Weights:
         self._replace(engine, parameters, undo)
 
     def _replace(self, engine: Any, parameters: Sequence[Any], undo: ExitStack) -> None:
-        undo.callback(self._wait_for_our_streams)
+        undo.callback(self._free_the_copy)
+        skip_needless_broadcasts(_are_unchanged)
         note_the_stream = UncopiedHook(uncompiled(self._note_the_stream))
         for module in engine.module.modules():
             undo.enter_context(module.register_forward_pre_hook(note_the_stream, prepend=True))  # before DeepSpeed's
@@ -131,10 +133,13 @@ class Stage3Weights:
             current.wait_stream(stream)
         return current
 
-    def _wait_for_our_streams(self) -> None:
+    def _free_the_copy(self) -> None:
+        """This object is in a cycle of references, so the copy would stay until a garbage collection."""
         with self._streams.stream(self._computing):
             self._passes.copy.wait()
         self._computing.wait_stream(self._gathering)
+        del self._passes
+        vars(self).pop("_places", None)
 
     # --- gathering -----------------------------------------------------------------------------------------------------
 
@@ -179,11 +184,26 @@ class Stage3Weights:
         """Always looks for changes, because a program may have written to these parameters since the pass has begun."""
         self._computing.wait_stream(self._streams.current_stream())
         with self._streams.stream(self._computing):
-            self._passes.copy.look(self._parts_with(parameters))
+            self._passes.look_before_a_write(self._parts_with(parameters))
         self._count(parameters)
         for batch in in_batches(parameters, lambda each: each.ds_numel, GATHERED_ENTRIES):
             _Gathering(batch, self._start_gathering(batch, [])).wait()
         self._wait_for(self._computing)
+
+    def are_unchanged(self, parameters: Sequence[Any], rank: int) -> bool:
+        """Returns whether the whole ``parameters`` of the process ``rank`` still have their shards' values."""
+        if not all(each in self._places for each in parameters):
+            return False
+        world = self._exchange.world
+        differs = False
+        self._computing.wait_stream(self._streams.current_stream())
+        with self._streams.stream(self._computing):
+            self._passes.look_before_a_write(self._parts_with(parameters))
+            for batch in in_batches(parameters, lambda each: each.ds_numel, GATHERED_ENTRIES):
+                wholes = self._start_gathering(batch, [])()
+                differs |= world.rank == rank and not all(map(_are_bitwise_equal, batch, wholes))
+        self._wait_for(self._computing)
+        return not self._exchange.hosts.in_any_process(differs)
 
     def _count(self, parameters: Sequence[Any]) -> None:
         world = self._exchange.world
@@ -229,9 +249,19 @@ class Stage3Weights:
     def _prove_a_parameter(self, parameter: Any) -> None:
         [ours] = self._start_gathering([], [parameter])()
         parameter.all_gather_coalesced([parameter]).wait()
-        is_equal = torch.equal(ours.flatten().view(torch.uint8), parameter.data.flatten().view(torch.uint8))
+        is_equal = _are_bitwise_equal(parameter, ours)
         parameter.partition()
         refuse_a_difference(self._exchange, "all-gather", library(), "" if is_equal else "it puts a parameter together otherwise")
+
+
+def _are_unchanged(parameters: Sequence[Any], rank: int) -> bool:
+    weights = getattr(parameters[0].all_gather_coalesced, "__self__", None)
+    return isinstance(weights, Stage3Weights) and weights.are_unchanged(parameters, rank)
+
+
+def _are_bitwise_equal(parameter: Tensor, whole: Tensor) -> bool:
+    are_alike = (parameter.shape, parameter.dtype, parameter.device) == (whole.shape, whole.dtype, whole.device)
+    return are_alike and torch.equal(parameter.data.flatten().view(torch.uint8), whole.flatten().view(torch.uint8))
 
 
 def _batches_of(parameters: Sequence[Any], stepped: set[Any]) -> list[list[Any]]:

@@ -57,6 +57,7 @@ SEAMS_OF_FLAT_GROUPS = (
 )
 SEAMS_OF_STAGE_3_WEIGHTS = (
     "deepspeed.comm.allgather_fn",
+    "deepspeed.zero.GatheredParameters.__exit__",
     "gatherer.param_coordinator.fetch_sub_module",
     "parameter.all_gather",
     "parameter.all_gather_coalesced",

@@ -11,6 +11,7 @@ from hypothesis import given, settings, strategies as st
 import disttrain
 from disttrain.compression import EF14, BlockTopK, Identity, Int8, ScaledSign, compressors
 from disttrain.config import ConfigError, RunConfig, amended, difference, dump, load_config, show
+from disttrain.core.versions import CONFIG
 from disttrain.optim import AdamWConfig, MuonConfig, SGDConfig, optimizers
 from disttrain.tasks.models import PlmConfig
 from disttrain.tasks.objectives import NextToken, objectives
@@ -342,8 +343,8 @@ def test_difference_names_what_changed(load):
 def test_rounded_weights_are_refused_with_the_upgrade_step_and_a_stored_config_is_migrated(load, bits):
     with pytest.raises(ConfigError, match=r"weights are no longer rounded.*remove\s+this\s+setting"):
         load(QUICKSTART, "strategy.name=quantized", f"strategy.weight_bits={bits}")
-    stored = load(f"format: 13\nstrategy: {{name: quantized, weight_bits: {bits}}}\n")
-    assert stored.config.strategy.weight_bits == "exact"
+    stored = CONFIG.upgraded({"format": 13, "strategy": {"name": "quantized", "weight_bits": bits}}, "a stored config")
+    assert stored["strategy"] == {"name": "quantized", "weight_bits": "exact"}
 
 
 # --- mistakes -------------------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """The hosts' copy of the weights: what reaches it, when, and at what price."""
 
+import gc
 import os
 from functools import partial
 from unittest.mock import patch
@@ -76,27 +77,54 @@ def halve(parameter, *_):
     shard_of(parameter.data).mul_(0.5)
 
 
-def with_writes_in_passes(world):
+def with_a_write_before_backward(world):
     on_hosts_of(1)
-    words = said()
     with Loop(QUANTIZED) as loop:
         checked = loop.check_every_gather()
-        loop.train(3)
-        assert "every gather" not in words()
-        loss = loop.loss(3)
+        loss = loop.train(3).loss(3)
         halve(loop.model.blocks[1].experts[0].weight)
         loss.backward()
         assert checked
-    with Loop(QUANTIZED) as loop:  # as a model does that moves its teacher in forward
+
+
+def test_backward_gathers_what_was_written_after_forward_as_under_fsdp(workers):
+    workers(2, with_a_write_before_backward)
+
+
+def with_writes_in_passes(world, first_step, reshards):
+    """The model moves a later layer in forward, as some do with their teacher."""
+    on_hosts_of(1)
+    words = said()
+    with Loop(QUANTIZED, Habits(reshards=reshards)) as loop:
+        for _ in range(3):
+            loop.evaluate()
+        loop.train(first_step)
+        assert "every gather" not in words()
         loop.model.first.register_forward_hook(partial(halve, loop.model.blocks[2].experts[0].weight))
+        loop.train(int(first_step > 0), first_step)
         loop.check_every_gather()
-        loop.train(4)
+        loop.train(3)
     return words()
 
 
-def test_a_write_during_a_pass_or_before_its_backward_is_gathered_as_under_fsdp(workers):
-    for words in workers(2, with_writes_in_passes):
-        assert words.count("every gather looks for changes") == 2
+@pytest.mark.parametrize(("first_step", "reshards"), [(0, True), (3, True), (3, False)])
+def test_writes_during_passes_are_gathered_as_under_fsdp_and_a_pass_that_has_missed_one_is_told(workers, first_step, reshards):
+    for words in workers(2, with_writes_in_passes, first_step, reshards):
+        assert words.count("every gather looks for changes") == 1
+        assert ("computed with their earlier values" in words) == (first_step > 0)
+
+
+def with_a_deleted_model(world):
+    on_hosts_of(1)
+    with Loop(QUANTIZED) as loop:
+        kept = [sharded(Habits(), seed=1)][world.rank :]
+        gc.collect()
+        assert torch.equal(stepped(loop).computes_with(), loop.weights())
+    return len(kept)
+
+
+def test_a_model_that_only_some_processes_have_collected_does_no_harm(workers):
+    assert workers(2, with_a_deleted_model) == [1, 0]
 
 
 def with_a_flipped_bit(world, frozen, row):

@@ -36,7 +36,7 @@ class GatheredWeights:
         exchanges: for each of FSDP's groups, the exchange among the processes that share it.
         baseline: counts the bytes that FSDP's own all-gathers would send.
         is_trained: if not, the first gather says what the copy takes.
-        autocast_dtype: if autocast rounds matrices to it anyway, the copy has those of float32 in it.
+        autocast_dtype: the dtype in which a config computes. Its matrices of float32 are gathered in that, embeddings too.
     """
 
     def __init__(
@@ -58,7 +58,8 @@ class GatheredWeights:
         self._groups_of = cache(fsdp_groups_of)
         passes = {each: Passes(module, each, partial(self._parts_of, each)) for each in dict.fromkeys(exchanges.values())}
         self._gathers = {group: _AllGather(self, group, exchange, passes[exchange]) for group, exchange in exchanges.items()}
-        for exchange in passes:
+        self._has_gathered = False
+        for exchange in passes if is_trained else ():
             exchange.refuse_a_copy_without_room(self.copy_bytes)
         for fsdp_group, gather in self._gathers.items():
             self._undo.enter_context(replaced(fsdp_group, "all_gather", gather))
@@ -76,6 +77,13 @@ class GatheredWeights:
         """FSDP has set all of a module's groups up by now, because it has begun to gather one."""
         gathers = [self._gathers[fsdp_group] for fsdp_group in self._groups_of(module) if fsdp_group in self._gathers]
         return [gather.part() for gather in gathers if gather.exchange is exchange and gather.has_a_copy]
+
+    def before_proving(self, exchange: FullShard) -> None:
+        """A deleted model may still be found in some processes only. So another model's first collective is at a gather."""
+        if not self.is_trained and not self._has_gathered:
+            exchange.refuse_a_copy_without_room(self.copy_bytes)
+            exchange.log_once(OTHER_MODEL.format(size=readable_bytes(self.copy_bytes)))
+        self._has_gathered = True
 
     def close(self) -> None:
         """Gives FSDP its own all-gathers back, and frees the copy."""
@@ -163,8 +171,7 @@ class _AllGather:
 
     def _prove(self, own: Tensor, group: Any) -> None:
         exchange = self.exchange
-        if not self._gathered.is_trained:
-            exchange.log_once(OTHER_MODEL.format(size=readable_bytes(self._gathered.copy_bytes)))
+        self._gathered.before_proving(exchange)
         what = "" if self._has_the_layout(own) else "it lays out the shards in a way that disttrain does not know"
         refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
         if ("all-gather", own.dtype) not in exchange.proven:

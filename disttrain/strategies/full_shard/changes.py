@@ -21,7 +21,7 @@ WHOLE = -1
 class Piece:
     """Some columns of a copy, for which each host sends one message. All processes must make the same calls.
 
-    Its methods are called in their order here, from a job of the lane ``hosts.across``.
+    Call :meth:`measure`, :meth:`encode` and :meth:`send` in this order, in jobs of the lane ``hosts.across``.
 
     Args:
         rows: the values ``[H, n]`` that this host has of the processes with this local rank.

@@ -14,7 +14,7 @@ from disttrain.worlds.torch_world import TorchLane
 from disttrain.worlds.world import World
 
 STAGED_BYTES = 2**28
-"""Inside a host, one collective takes the rows of as many hosts as fit into so many bytes. Their copy needs that memory."""
+"""Inside a host, one collective takes the rows of as many hosts as fit into so many bytes. A temporary buffer needs as many."""
 
 
 class HostGroups:

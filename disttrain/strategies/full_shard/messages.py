@@ -52,10 +52,6 @@ class Shard(NamedTuple):
     start: int = 0
     """The index of the first entry in the flattened parameter. It matters only if the shard may begin inside a matrix's row."""
 
-    @property
-    def nbytes(self) -> int:
-        return self.numel * self.dtype.itemsize
-
 
 RowOfShards = tuple[Shard, ...]
 

@@ -159,7 +159,7 @@ class WeightCopy:
         """Encodes what has changed in this process's shards, and lets all processes agree on the messages' sizes.
 
         It reads the shards in the order of the current stream. If it ``compares``, hosts also get the checksums of what has not
-        changed. The next call for a part has their verdict.
+        changed. The next call for a part reports whether the checksums have matched.
         """
         for part in parts:
             self._send(part)

@@ -1,6 +1,6 @@
 """What do gradients in four bits cost a full shard's loss, with the tiles of 2 processes and of 64?
 
-    python -m simulations.benchmarks.full_shard.losses [--known] [--tasks scratch-adamw dpo] [--outcomes FILE]
+    python -m simulations.benchmarks.full_shard.losses [--known] [--tasks scratch-adamw dpo] [--processes 2 64] [--outcomes FILE]
 
 Two hosts train the tasks of `second_machine`, and DPO. One host alone and DDP each get a search of rates, on a seed of its own.
 The others keep DDP's rate. Every outcome is stored, and no stored training is repeated. It needs the extra hf, and downloads
@@ -67,16 +67,16 @@ def losses_of(study: Study, row: Row, method: str | int) -> list[float]:
     return [study.score(Training(row.case, method, row.steps, lr, FIRST_SEED + seed)) for seed in range(row.num_seeds)]
 
 
-def table(study: Study, rows: Sequence[Row]) -> str:
+def table(study: Study, rows: Sequence[Row], columns: Sequence[int] = PROCESSES) -> str:
     """Has the shares of DDP's gain. A study that may not train leaves out the rows and cells that it lacks."""
     lines = []
     for row in rows:
         with suppress(NotMeasured):
             alone = losses_of(study, row, ALONE)
             ddp = losses_of(study, row, DDP)
-            shares = [_share(study, row, processes, alone, ddp) for processes in PROCESSES]
+            shares = [_share(study, row, processes, alone, ddp) for processes in columns]
             lines.append([row.title, str(row.num_seeds), f"{fmean(alone):.3f}", f"{fmean(ddp):.3f}", *shares])
-    qualities = [f"quality, {processes} processes" for processes in PROCESSES]
+    qualities = [f"quality, {processes} processes" for processes in columns]
     return markdown(with_scale(["task", "seeds", "loss of one host", "loss of DDP", *qualities]), lines)
 
 
@@ -99,12 +99,13 @@ def timed(training: Training) -> Outcome:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--processes", type=int, nargs="+", default=PROCESSES)
     parser.add_argument("--known", action="store_true", help="train nothing")
     parser.add_argument("--outcomes", type=Path, default=OUTCOMES)
     options = parser.parse_args()
     torch.set_num_threads(1)
     study = Study(options.outcomes, None if options.known else timed)
-    print(table(study, [ROWS[name] for name in options.tasks]))
+    print(table(study, [ROWS[name] for name in options.tasks], options.processes))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 from disttrain.zero.support import ACCUMULATES_WITH_OFFLOADING, NEWEST, installed_version
 from tests.full_shard.loops import EXACT
 from tests.zero.with_deepspeed.loops import IN_FLOAT32, OFFLOAD, ZeroHabits, ZeroLoop, connect, small_blocks
+from tests.zero.with_deepspeed.on_cpus import deepspeed
 
 STEPS = 4
 TOLERANCES = {"fp32": 1e-4, "fp16": 4e-3, "bf16": 3e-2}
@@ -63,6 +64,15 @@ def for_the_reference(habits):
     return habits
 
 
+def check_the_flat_groups(loop):
+    """The model must have bitwise what DeepSpeed's own all-gather gives under ZeRO-1 and 2."""
+    optimizer = loop.engine.optimizer
+    for flat, master in zip(optimizer.bit16_groups_flat, optimizer.single_partition_of_fp32_groups, strict=True):
+        expected = torch.empty_like(flat)
+        deepspeed.comm.allgather_fn(expected, master.detach().to(flat.dtype))
+        assert torch.equal(flat, expected)
+
+
 def three_ways(world, per_host, habits, compressing):
     connect(per_host)
     ends = []
@@ -77,7 +87,8 @@ def three_ways(world, per_host, habits, compressing):
                 ends.append({"moved": loop.flat_masters() - first, "seen": torch.tensor(loop.seen)})
                 loop.habits = habits._replace(writes="")
                 ends[-1]["loss"] = loop.train(1, first=STEPS).evaluate()
-                assert habits.stage == 3 or loop.are_exact(dict(loop.model.named_parameters()))
+                if habits.stage < 3:
+                    check_the_flat_groups(loop)
     return ends
 
 

@@ -1,5 +1,6 @@
 """What is saved or gathered is exact, and checkpoints stay DeepSpeed's."""
 
+import gc
 from functools import partial
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 import disttrain
+from disttrain.strategies.full_shard.weights import CopiedShards
 from tests.full_shard.loops import EXACT, QUANTIZED
 from tests.sockets import bytes_leaving_the_host
 from tests.zero.with_deepspeed.loops import ZeroHabits, ZeroLoop, connect, engine_of, logged, model_of, small_blocks
@@ -181,7 +183,8 @@ def test_saves_loads_and_evaluations_change_no_later_result(workers, tmp_path, s
 
 def gathered_again(world, folder):
     connect(2)
-    with ZeroLoop(QUANTIZED, ZeroHabits(width=512), optimizer=ADAMW) as loop:
+    habits = ZeroHabits(width=512, zero=(("stage3_prefetch_bucket_size", 0),))  # DeepSpeed cannot gather what is in flight
+    with ZeroLoop(QUANTIZED, habits, optimizer=ADAMW) as loop:
         loop.train(2).evaluate()
         before = bytes_leaving_the_host(2)
         with deepspeed.zero.GatheredParameters(list(loop.model.parameters())):
@@ -197,4 +200,45 @@ def gathered_again(world, folder):
 
 
 def test_gathering_evaluating_and_saving_send_nothing_that_the_host_has(workers, tmp_path):
-    assert max(workers(4, gathered_again, tmp_path)) < 0.1
+    assert max(workers(4, gathered_again, tmp_path)) < 0.2  # the sizes and the checksums
+
+
+def with_a_modifier(world, writer):
+    connect(2)
+    ends = []
+    for settings in (None, QUANTIZED):
+        with ZeroLoop(settings, ZeroHabits()) as loop:
+            parameters = list(loop.model.parameters())
+            with deepspeed.zero.GatheredParameters(parameters, modifier_rank=3):
+                parameters[-2].data[0, 0] += world.rank == writer
+            with deepspeed.zero.GatheredParameters(parameters):
+                ends.append(torch.cat([each.flatten() for each in parameters]))
+    assert torch.equal(*ends)
+    return float(ends[0].float().sum())
+
+
+def test_only_the_modifiers_writes_reach_the_shards(workers):
+    by_nobody, by_another, by_the_modifier = (workers(4, with_a_modifier, writer) for writer in (None, 0, 3))
+    assert by_nobody == by_another != by_the_modifier
+
+
+def copies_alive():
+    return sum(type(each) is CopiedShards for each in gc.get_objects())
+
+
+def after_the_end(world):
+    connect(1)
+    gc.collect()
+    gc.disable()
+    try:
+        before = copies_alive()
+        with ZeroLoop(QUANTIZED, ZeroHabits()) as loop:
+            loop.train(2)
+            assert copies_alive() > before
+        assert copies_alive() == before
+    finally:
+        gc.enable()
+
+
+def test_finishing_frees_the_copy_at_once(workers):
+    workers(2, after_the_end)
