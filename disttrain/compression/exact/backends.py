@@ -1,5 +1,6 @@
 """Chooses the back end for a device. Kernels are used only after they have given the bytes of plain torch on that device."""
 
+import os
 from functools import cache
 from types import ModuleType
 
@@ -23,8 +24,16 @@ def backend_for(like: Tensor, form: EntryFormat) -> ModuleType:
     """The first call for a device and a format compiles and checks the kernels, and waits for a GPU."""
     if is_on_cpu(like):
         return in_torch if kernels.library() is None else _checked(kernels, like.device, form)
-    if like.device.type == "cuda" and why_unavailable() is None:  # AMD's GPUs have this name too
-        return _checked(launches, like.device, form)
+    if like.device.type != "cuda":  # AMD's GPUs have this name too
+        return in_torch
+    reason = why_unavailable()
+    return _checked(launches, like.device, form) if reason is None else _without_kernels(reason)
+
+
+@cache
+def _without_kernels(reason: str) -> ModuleType:
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.info(f"note: weights are coded in plain torch, which is much slower than the fused kernels: {reason}")
     return in_torch
 
 

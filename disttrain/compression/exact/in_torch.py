@@ -16,6 +16,8 @@ from disttrain.compression.exact.layout import BLOCK, DEEPEST, DEPTH_BITS, LENGT
 
 BLOCKS_AT_ONCE = 256
 """So many blocks need about 200 MB of temporary memory."""
+BLOCKS_AT_ONCE_ON_A_GPU = 1024
+"""With fewer, launching the kernels would take longer than running them."""
 WORD = 2**32 - 1
 
 
@@ -28,13 +30,13 @@ class _Field(NamedTuple):
 
 def measure(old: Tensor, new: Tensor, form: EntryFormat) -> Tensor:
     """Returns the number of words in each block, for vectors of entries."""
-    sizes = [_num_words(_fields(old[part], new[part], form)) for _, part in _parts(len(old))]
+    sizes = [_num_words(_fields(old[part], new[part], form)) for _, part in _parts(old)]
     return torch.cat(sizes).int()
 
 
 def encode_(message: Tensor, old: Tensor, new: Tensor, form: EntryFormat) -> None:
     """Writes the checksum and the blocks into a ``message`` that has its table, and zeros elsewhere."""
-    for blocks, part in _parts(len(old)):
+    for blocks, part in _parts(old):
         stream = _Stream(message, blocks, layout.num_blocks(len(old)))
         for field in _fields(old[part], new[part], form):
             stream.write(field)
@@ -49,7 +51,7 @@ def decode_(rows: Tensor, messages: Tensor, sizes: Sequence[int], form: EntryFor
             continue
         message = messages[end - size : end]
         error -= message[0]
-        for blocks, part in _parts(len(row)):
+        for blocks, part in _parts(row):
             old = _in_blocks(row[part], form)
             symbols = _read_symbols(_Stream(message, blocks, layout.num_blocks(len(row))), old, form)
             row[part] = (old + ((symbols >> 1) ^ -(symbols & 1))).flatten()[: len(row[part])]  # which wraps around
@@ -191,10 +193,12 @@ class _Stream:
             self._message.index_add_(0, (indices * is_inside).flatten(), (bits * is_inside).int().flatten())
 
 
-def _parts(entries: int) -> Iterator[tuple[range, slice]]:
+def _parts(vector: Tensor) -> Iterator[tuple[range, slice]]:
     """Yields some blocks at a time, and their entries."""
-    for first in range(0, layout.num_blocks(entries), BLOCKS_AT_ONCE):
-        blocks = range(first, min(first + BLOCKS_AT_ONCE, layout.num_blocks(entries)))
+    at_once = BLOCKS_AT_ONCE_ON_A_GPU if vector.is_cuda else BLOCKS_AT_ONCE
+    count = layout.num_blocks(len(vector))
+    for first in range(0, count, at_once):
+        blocks = range(first, min(first + at_once, count))
         yield blocks, slice(BLOCK * blocks.start, BLOCK * blocks.stop)
 
 
