@@ -19,6 +19,8 @@ ROUNDS_CUT_ANEW = {("3c59eab", "whole_hosts_co2"): 0.2}
 WITH_FEEDBACK = ["econtrol", "whole_hosts_econtrol", "whole_hosts_delay", "sharded_hosts_econtrol", "sharded_hosts_delay"]
 NOW_IN_TILES = dict.fromkeys(product(["3c59eab", "5df582a"], WITH_FEEDBACK), 0.3)
 """Tiles round every entry anew, which moves such a run by about 0.2. `test_stored.py` also resumes it with its former scales."""
+WITH_EXACT_WEIGHTS = {("0c2bfdd", "full_shard_econtrol"): 0.25}
+"""The release has rounded the weights, and had other tiles. `tests/full_shard/test_tiles.py` compares the states."""
 
 
 def distance(one, other):
@@ -31,4 +33,5 @@ def assert_ends_as_stored(result, release, name, begun, in_tiles=True):
     expected = folder_of(release) / "expected" / f"{name}.safetensors"
     off = distance(result, expected) / distance(folder_of(release) / begun, expected)
     print(f"{release} {name}: off by {off:.2g}")
-    assert off <= (UNDER_A_SUCCESSOR | CUT_ANEW | ROUNDS_CUT_ANEW | (NOW_IN_TILES if in_tiles else {})).get((release, name), NEAR)
+    limits = UNDER_A_SUCCESSOR | CUT_ANEW | ROUNDS_CUT_ANEW | WITH_EXACT_WEIGHTS | (NOW_IN_TILES if in_tiles else {})
+    assert off <= limits.get((release, name), NEAR)

@@ -44,7 +44,7 @@ ON_TWO_HOSTS = {
 ON_TWO_HOSTS["full_shard_econtrol"] = ODD_SHAPES | {
     "strategy": {"name": "econtrol"},
     "training": COMMON["training"] | {"shares": "equal", "pace": "equal", "sharding": "full"},
-    "checkpoint": {"every": STOP},  # a save makes the copy of the weights exact, so the run without a stop must save there too
+    "checkpoint": {"every": STOP},  # in 0.5.0, a save has changed the training, so the run without a stop saves there too
 }
 
 RUNS = {

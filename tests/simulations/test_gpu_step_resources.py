@@ -351,10 +351,11 @@ def test_a_full_shard_of_llama_8b_keeps_its_bits_times_launches_and_memory():
     ours = measure(case, [10, 25])
     by_torch = measure(replace(case, strategy=TORCH), [10])
     parameters = 16 * ours.memory.parameters
-    assert 8 * ours.counts.bytes_by(between_hosts=True) / parameters <= 5
-    assert ours.times[10].step_seconds <= 4.2
-    assert ours.times[25].step_seconds <= 2.45
-    assert ours.counts.launches["exchange"] <= 7000
+    assert 8 * ours.counts.bytes_by(between_hosts=True) / parameters <= 2.7
+    assert ours.times[10].step_seconds <= 3.0
+    assert ours.times[25].step_seconds <= 2.3
+    assert ours.counts.launches["exchange"] <= 3200
+    assert measure(replace(case, hosts=64), [10]).counts.launches["exchange"] <= 2 * ours.counts.launches["exchange"]
     assert ours.memory.reserved[10].total() - by_torch.memory.reserved[10].total() <= 2 * parameters / 8 + 1.5e9
 
 
@@ -362,3 +363,11 @@ def test_torch_sends_a_third_less_if_backward_gathers_inside_each_host():
     case = Case(gpus=2, strategy=TORCH, sharded=True, full_shard=True)
     full, in_hosts = (measure(each, []).counts for each in (case, replace(case, strategy="torch-in-hosts")))
     assert 0.6 < in_hosts.bytes_by(between_hosts=True) / full.bytes_by(between_hosts=True) < 0.85
+
+
+def test_a_full_shard_reads_once_in_a_pass_and_its_weights_bytes_follow_the_learning_rate():
+    case = Case(gpus=2, strategy="quantized", sharded=True, full_shard=True, kernels=True)
+    in_rl, in_pretraining = (measure(replace(case, learning_rate=rate), [10]) for rate in (1e-6, 3e-4))
+    assert [read.phase for read in in_rl.counts.early_reads] == ["forward", "backward"]
+    more_bytes = in_pretraining.counts.bytes_by(between_hosts=True) - in_rl.counts.bytes_by(between_hosts=True)
+    assert 8 * more_bytes / (4 * in_rl.memory.parameters) == pytest.approx((3.67 - 0.20) / 2, rel=0.03)

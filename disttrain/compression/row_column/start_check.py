@@ -9,7 +9,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor
 
-from disttrain.compression.base import Recurrence, is_finite
+from disttrain.compression.base import Recurrence, ceil_div, is_finite
 from disttrain.compression.row_column import in_torch, launches
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
@@ -17,6 +17,8 @@ from disttrain.compression.vector_passes import INTEGERS
 
 NUM_VECTORS = 2
 NUM_TILES = 2
+LEAST_ROWS = 16
+"""A vector of low tiles gets more of them, or chance would decide how accurate an encoder seems."""
 SENDERS = [[0, 1, 1], [1, 0, 0]]
 """The payloads that each vector receives. A third is no power of two, so a fused multiply-add or another order changes bits."""
 RULE = Recurrence(fed_back=0.5, kept=0.75)
@@ -31,7 +33,7 @@ class KernelMismatch(Exception):
 
 def check_kernels(device: torch.device, geometry: Geometry, dtype: torch.dtype, state_kinds: Collection[str]) -> None:
     """Raises unless all kernels are right for tiles of this shape and these bits. It draws from no global generator."""
-    geometry = geometry._replace(row_blocks=NUM_TILES)
+    geometry = geometry._replace(row_blocks=max(NUM_TILES, ceil_div(LEAST_ROWS, geometry.height)))
     with torch.no_grad(), torch.autocast(device.type, enabled=False):
         g = _unaligned(_gradients(geometry).to(device, dtype))
         payloads = _check_encoding(g, geometry, ())
@@ -46,7 +48,7 @@ def check_kernels(device: torch.device, geometry: Geometry, dtype: torch.dtype, 
 def _gradients(geometry: Geometry) -> Tensor:
     """Returns vectors whose rows and columns have unlike scales, with rows of zeros, a column of zeros, and sparse rows."""
     generator = torch.Generator().manual_seed(0)
-    shape = (NUM_VECTORS * NUM_TILES * geometry.height, geometry.columns)
+    shape = (NUM_VECTORS * geometry.row_blocks * geometry.height, geometry.columns)
     rows, scales = torch.randn(2, *shape, generator=generator, dtype=torch.float32, device="cpu")
     rows *= scales[:, :1].exp() * scales[:1].mul(0.5).exp()
     rows[::PADDING_EVERY] = 0

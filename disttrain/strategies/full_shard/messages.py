@@ -70,9 +70,14 @@ class ShardRange(NamedTuple):
         return cls(offset, shard.numel, shard.shape, min(shard.numel, -shard.start % (columns_of(shard.shape) or 1)))
 
     @property
-    def in_whole_rows(self) -> int:
-        """The number of entries that fill rows, if those begin with the shard."""
-        return self.numel - self.numel % columns_of(self.shape)
+    def num_tiled_rows(self) -> int:
+        """The number of whole rows, if those begin with the shard. A lone one is left out, because it needs 16 bits anyway."""
+        num_rows = self.numel // columns_of(self.shape)
+        return num_rows - 1 if num_rows % max(TILE_HEIGHTS) == 1 else num_rows
+
+    @property
+    def tiled_entries(self) -> int:
+        return self.num_tiled_rows * columns_of(self.shape)
 
 
 ShardRanges = tuple[ShardRange, ...]
@@ -166,7 +171,7 @@ def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int, fits_shards: bo
     tiles = _own_tiles(distinct) if fits_shards else {}
     fitted = [(each, tiles[each.offset]) for each in rows[0] if each.offset in tiles and each.numel]
     messages = [[StackPerHost((stack,) * len(rows)) for stack in stacks] for stacks in _in_own_tiles(fitted, most, bits)]
-    last_rows = [Segment(ROW, each.offset + each.in_whole_rows, each.offset + each.numel) for each, _ in fitted]
+    last_rows = [Segment(ROW, each.offset + each.tiled_entries, each.offset + each.numel) for each, _ in fitted]
     others = {row: tuple(each for each in row if each.offset not in tiles) for row in distinct}
     by_message = {row: _matrices_by_message(others[row], most) for row in distinct}
     small = {row: _small_segments(others[row]) + [each for each in last_rows if each.numel] for row in distinct}
@@ -200,7 +205,7 @@ def _own_tiles(rows: Sequence[ShardRanges]) -> dict[int, TileShape]:
         width = gcd(max(TILE_WIDTHS), columns, *(each.head for each in of_each_row))
         is_in_all_rows = all(each._replace(head=first.head) == first for each in of_each_row)
         if is_in_all_rows and 0 < columns <= first.numel and width in TILE_WIDTHS:
-            tiles[first.offset] = TileShape(_height_for(first.numel // columns), width)
+            tiles[first.offset] = TileShape(_height_for(max(1, first.num_tiled_rows)), width)
     return tiles
 
 
@@ -235,8 +240,8 @@ def _whole_tiles(shards: Sequence[tuple[ShardRange, TileShape]]) -> Iterator[tup
     """Yields matrices that fill their tiles. The rows that a shard's tiles leave over get lower ones."""
     for shard, tile in shards:
         columns = columns_of(shard.shape)
-        rest = shard.in_whole_rows % (tile.height * columns)
-        border = shard.in_whole_rows - rest
+        rest = shard.tiled_entries % (tile.height * columns)
+        border = shard.tiled_entries - rest
         yield tile, _Matrix(shard.offset, MatrixSize(border, columns))
         if rest:
             yield tile._replace(height=rest // columns), _Matrix(shard.offset + border, MatrixSize(rest, columns))
