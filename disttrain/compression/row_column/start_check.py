@@ -11,13 +11,13 @@ from torch import Tensor
 
 from disttrain.compression.base import Recurrence, ceil_div, is_finite
 from disttrain.compression.row_column import in_torch, launches
-from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.row_column.geometry import TILE_HEIGHTS, Geometry
 from disttrain.compression.row_column.scattered import NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.compression.vector_passes import INTEGERS
 
 NUM_VECTORS = 2
 NUM_TILES = 2
-LEAST_ROWS = 16
+ROWS_OF_LOW_TILES = 64
 """A vector of low tiles gets more of them, or chance would decide how accurate an encoder seems."""
 SENDERS = [[0, 1, 1], [1, 0, 0]]
 """The payloads that each vector receives. A third is no power of two, so a fused multiply-add or another order changes bits."""
@@ -33,7 +33,8 @@ class KernelMismatch(Exception):
 
 def check_kernels(device: torch.device, geometry: Geometry, dtype: torch.dtype, state_kinds: Collection[str]) -> None:
     """Raises unless all kernels are right for tiles of this shape and these bits. It draws from no global generator."""
-    geometry = geometry._replace(row_blocks=max(NUM_TILES, ceil_div(LEAST_ROWS, geometry.height)))
+    is_low = geometry.height < min(TILE_HEIGHTS)
+    geometry = geometry._replace(row_blocks=ceil_div(ROWS_OF_LOW_TILES, geometry.height) if is_low else NUM_TILES)
     with torch.no_grad(), torch.autocast(device.type, enabled=False):
         g = _unaligned(_gradients(geometry).to(device, dtype))
         payloads = _check_encoding(g, geometry, ())

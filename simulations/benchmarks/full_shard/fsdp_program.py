@@ -1,12 +1,15 @@
 """An ordinary FSDP2 program, which knows nothing of disttrain. It fine-tunes a small transformer on the bytes of Python's manual.
 
 It is sharded over all processes, and gathers, computes and reduces in bfloat16. It prints its number of parameters, a line for
-each step, and the held-out loss of the weights that it would save.
+each step, the seconds of the processor for a median step, and the held-out loss of the weights that it would save.
 """
 
 import argparse
+import time
+from itertools import pairwise
 from pathlib import Path
 from pydoc_data.topics import topics
+from statistics import median
 
 import torch
 import torch.distributed as dist
@@ -89,6 +92,7 @@ def train(model: nn.Module, options: argparse.Namespace) -> None:
     steps = options.steps
     optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate_factor(step, steps))
+    marks = []
     for step, batch in enumerate(batches_for(options), 1):
         loss = model(batch)
         loss.backward()
@@ -97,6 +101,8 @@ def train(model: nn.Module, options: argparse.Namespace) -> None:
         optimizer.zero_grad()
         schedule.step()
         tell(f"step {step} {loss.item():.4f}")
+        marks.append(time.process_time())
+    tell(f"processor {median(after - before for before, after in pairwise(marks)):.4f}")
 
 
 @torch.no_grad()

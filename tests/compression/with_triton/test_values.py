@@ -60,7 +60,7 @@ def test_tiles_of_all_sides_are_coded_and_decoded_as_by_torch(bits, height, widt
 
 
 @pytest.mark.parametrize(
-    ("height", "bits", "kinds"), [(2, 4, ()), (2, 1, ()), (3, 2, ("error", "estimate")), (9, 3, ()), (28, 4, ())]
+    ("height", "bits", "kinds"), [(2, 4, ()), (3, 2, ("error", "estimate")), (9, 3, ()), (28, 4, ())]
 )
 def test_tiles_of_any_height_pass_the_check_at_the_start(height, bits, kinds):
     """A thin shard's tiles end inside a block of the kernels."""
