@@ -127,7 +127,7 @@ class InGroupsConfig(GradientConfig):
     @classmethod
     def _is_no_number(cls, value: object) -> object:
         if str(value) in ("2", "4"):
-            raise ValueError("weights are no longer rounded, and their exact changes mostly need fewer bits: remove this setting")
+            raise ValueError("weights are never rounded, and their exact changes mostly need fewer bits: remove this setting")
         return value
 
     def check_world(self, world_size: int) -> None:

@@ -341,7 +341,7 @@ def test_difference_names_what_changed(load):
 
 @pytest.mark.parametrize("bits", [4, 2])
 def test_rounded_weights_are_refused_with_the_upgrade_step_and_a_stored_config_is_migrated(load, bits):
-    with pytest.raises(ConfigError, match=r"weights are no longer rounded.*remove\s+this\s+setting"):
+    with pytest.raises(ConfigError, match=r"weights are never rounded.*remove\s+this\s+setting"):
         load(QUICKSTART, "strategy.name=quantized", f"strategy.weight_bits={bits}")
     stored = CONFIG.upgraded({"format": 13, "strategy": {"name": "quantized", "weight_bits": bits}}, "a stored config")
     assert stored["strategy"] == {"name": "quantized", "weight_bits": "exact"}

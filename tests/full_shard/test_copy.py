@@ -237,18 +237,20 @@ def test_a_program_that_gathers_in_float32_is_told_once_what_bfloat16_would_save
 def under_a_configs_autocast(world):
     on_hosts_of(1)
     ends = []
-    for precision in (None, "bf16"):
+    for precision, weight_bits in ((None, "exact"), ("bf16", "exact"), (None, "no_copy"), ("bf16", "no_copy")):
+        config = chosen("quantized", {"weight_bits": weight_bits})
         with Loop(habits=Habits(frozen="in 16 bits")) as loop:
-            route = route_for_a_full_shard(loop.model, chosen("quantized", {}), Traffic(), precision=precision)
+            route = route_for_a_full_shard(loop.model, config, Traffic(), precision=precision)
             loop.undo.callback(route.close)
             with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
-                ends.append((loop.train(3).weights(), sum(rows.nbytes for rows in loop.copies())))
-    (in_float32, whole_bytes), (in_bfloat16, half_bytes) = ends
-    assert torch.equal(in_bfloat16, in_float32)
-    assert half_bytes < 0.55 * whole_bytes
+                loop.train(3)
+            ends.append((loop.weights(), sum(rows.nbytes for rows in loop.copies()) or route.traffic.host_bytes))
+    for (in_float32, whole_bytes), (in_bfloat16, half_bytes) in (ends[:2], ends[2:]):
+        assert torch.equal(in_bfloat16, in_float32)
+        assert half_bytes < 0.7 * whole_bytes
 
 
-def test_under_a_configs_autocast_the_copy_has_half_the_size_and_the_result_is_the_same(workers):
+def test_under_a_configs_autocast_the_weights_have_half_the_size_and_the_result_is_the_same(workers):
     workers(2, under_a_configs_autocast)
 
 

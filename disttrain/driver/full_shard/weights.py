@@ -135,9 +135,12 @@ class _AllGather:
 
     def part(self) -> CopiedShards:
         if self._part is None:
-            parameters = self._fsdp_group.parameters
-            self._part = CopiedShards(self.exchange.hosts, self.formats(), lambda index: parameters[index].flat_shard)
+            self._part = self._new_part()
         return self._part
+
+    def _new_part(self) -> CopiedShards:
+        parameters = self._fsdp_group.parameters
+        return CopiedShards(self.exchange.hosts, self.formats(), lambda index: parameters[index].flat_shard)
 
     def note_the_stream(self, unshard: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """In backward, FSDP's stream for gathers does not wait for the one on which the program writes."""
@@ -158,7 +161,7 @@ class _AllGather:
         if self._proven != (input_tensor.dtype, len(input_tensor)):
             with ending_with_the_message():
                 self._prove(input_tensor, group)
-        rows = self._rows_of_the_copy() if self.has_a_copy else exchange.whole_rows(input_tensor.view(torch.uint8))
+        rows = self._rows_of_the_copy() if self.has_a_copy else self._whole_rows(input_tensor)
         exchange.gather_inside_(output_tensor.view(torch.uint8).view(group.size(), -1), rows)
         return None
 
@@ -167,6 +170,15 @@ class _AllGather:
             part = self.part()
             self._passes.before_gathering([part])
         self._passes.copy.refresh(part)
+        return part.bytes_of(range(len(part.formats)))
+
+    def _whole_rows(self, own: Tensor) -> Tensor:
+        """Without a copy, a config's matrices still travel in the dtype in which it computes."""
+        if all(each.kept == each.dtype for each in self.formats()):
+            return self.exchange.whole_rows(own.view(torch.uint8))
+        part = self._new_part()
+        for vector in part.vectors:
+            vector.rows.copy_(self.exchange.whole_rows(vector.read()))
         return part.bytes_of(range(len(part.formats)))
 
     def _prove(self, own: Tensor, group: Any) -> None:

@@ -42,7 +42,7 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
     for_others = (num_hosts - 1) * situation.devices  # the rows that a host sends
     has_a_copy = config.weight_bits != "no_copy"
     entries = situation.layout.numel
-    whole_bytes = situation.entry_bytes * entries + frozen_bytes
+    whole_bytes = situation.gathered_dtype.itemsize * entries + frozen_bytes
     weights = (bits_of_a_change(situation) * entries / 8 if has_a_copy else whole_bytes) * (num_hosts - 1) / num_hosts
     gradients = for_others * _row_bytes(compression_of_gradients(config).compressor, situation)
     coding = forecast(config.model_copy(update={"group_size": None}), situation).coding_seconds

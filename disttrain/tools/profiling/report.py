@@ -40,7 +40,7 @@ def _weights_line(learning_rates: Sequence[float], usual_bits: Mapping[str, floa
     timed = " to ".join(dict.fromkeys(f"{rate:.2g}" for rate in (min(learning_rates), max(learning_rates))))
     usual = ", ".join(f"{bits:.2g} at {rate}" for rate, bits in usual_bits.items())
     return (f"The weights' changes were timed at a learning rate of {timed}. Their bits grow with the rate, so a warm-up is "
-            f"faster than later steps. A large model in bfloat16 needs about {usual}.")  # fmt: skip
+            f"faster than later steps. A large model in bfloat16 needs these bits for each weight: {usual}.")  # fmt: skip
 
 
 def _setting_lines(setting: Mapping[str, Any]) -> list[str]:

@@ -59,9 +59,7 @@ def test_tiles_of_all_sides_are_coded_and_decoded_as_by_torch(bits, height, widt
     assert_same_bits(out, mean_of(payloads[:, None], geometry))
 
 
-@pytest.mark.parametrize(
-    ("height", "bits", "kinds"), [(2, 4, ()), (3, 2, ("error", "estimate")), (9, 3, ()), (28, 4, ())]
-)
+@pytest.mark.parametrize(("height", "bits", "kinds"), [(2, 4, ()), (3, 2, ("error", "estimate")), (9, 3, ()), (28, 4, ())])
 def test_tiles_of_any_height_pass_the_check_at_the_start(height, bits, kinds):
     """A thin shard's tiles end inside a block of the kernels."""
     geometry = Geometry.of_tiles(3, height, 64, bits)

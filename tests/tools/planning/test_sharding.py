@@ -137,7 +137,7 @@ def test_a_full_shard_is_planned_with_its_bits_and_its_copy(capsys, precision, l
     bits = {name: 8 * size / parameters / (3 / 4) for name, size in sent.items()}
     assert bits["quantized"] == pytest.approx(4.2 + weight_bits, rel=0.03)
     assert bits["ddp_cast"] == pytest.approx(16 + weight_bits, rel=0.03)
-    assert bits["quantized weight_bits=no_copy"] == pytest.approx(4.2 + 2 * 32, rel=0.03)
+    assert bits["quantized weight_bits=no_copy"] == pytest.approx(4.2 + 2 * 8 * entry_bytes, rel=0.03)
     assert gigabytes(re.search(r"^copy +(\S+ .B)", said, re.MULTILINE)[1]) == pytest.approx(
         entry_bytes * parameters / 2, rel=0.05
     )

@@ -194,3 +194,11 @@ def test_the_advice_to_accumulate_says_how_to_send_only_once(is_sharded, cure):
     times = results(exchanges={"own": 1.0, "4 bits": 2.0})
     times["setting"]["is_sharded"] = is_sharded
     assert cure in words_of(findings_of(times, ""))
+
+
+def test_a_trial_that_has_sent_weights_names_its_learning_rates():
+    weights = {"learning_rates": [1e-6, 4e-6], "usual_bits": {"2e-05": 1.14}}
+    said = " ".join(block_lines(findings_of(results() | {"weights": weights}, "")))
+    assert "timed at a learning rate of 1e-06 to 4e-06" in said
+    assert "1.1 at 2e-05" in said
+    assert "learning rate" not in " ".join(block_lines(findings_of(results(), "")))
