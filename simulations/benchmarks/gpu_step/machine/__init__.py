@@ -11,6 +11,7 @@
 - `recorder.py` writes the trace.
 """
 
+from simulations.benchmarks.gpu_step.case import Case
 from simulations.benchmarks.gpu_step.machine import (
     changes,
     cuda,
@@ -27,7 +28,7 @@ from simulations.benchmarks.gpu_step.machine import (
 from simulations.benchmarks.gpu_step.machine.routes import Cluster
 
 
-def install(cluster: Cluster, learning_rate: float) -> None:
+def install(cluster: Cluster, learning_rate: float = Case.learning_rate) -> None:
     """Turns this process into the cluster's first worker, for good."""
     tensors.install()
     devices.install()
