@@ -52,7 +52,7 @@ LAST_PASS_UNKNOWN = (
 )
 IN_FP16 = "their sum could overflow in fp16. To send them once, give the MixedPrecisionPolicy reduce_dtype=torch.float32"
 IN_BFLOAT16 = "give fully_shard a MixedPrecisionPolicy with param_dtype=torch.bfloat16"
-CONFIG_IN_BFLOAT16 = "set training.precision=bf16"
+CONFIG_IN_BFLOAT16 = f"set training.precision=bf16. In a script with Run, shard the model yourself, and {IN_BFLOAT16}"
 NO_LAST_PASS = (
     "the optimizer has stepped with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call model.set_requires_all_reduce(True) and model.set_is_last_backward(True) before that pass"

@@ -1,7 +1,5 @@
 """Triton's kernels of the exact code give plain torch's bytes, in one launch each."""
 
-import importlib.util
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -13,6 +11,7 @@ from disttrain.compression.exact import backends, code, in_torch, launches, trit
 from disttrain.compression.exact.layout import BLOCK, format_of
 from tests.compression import changes
 from tests.compression.fused import gpu_for_kernels
+from tests.compression.with_triton.faults import with_a_fault
 from tests.fake_cuda import CUDA
 
 
@@ -34,14 +33,7 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_leaves_the_run_in_plain_torch(gpu, monkeypatch, tmp_path, caplog, name):
     right, wrong, said = FAULTS[name]
-    source = Path(triton_kernels.__file__).read_text(encoding="utf-8")
-    assert right in source
-    file = tmp_path / "faulty_exact_kernels.py"
-    file.write_text(source.replace(right, wrong), encoding="utf-8")
-    spec = importlib.util.spec_from_file_location(file.stem, file)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    monkeypatch.setattr(exact, "triton_kernels", module)
+    monkeypatch.setattr(exact, "triton_kernels", with_a_fault(triton_kernels, right, wrong, tmp_path))
     assert backends._checked.__wrapped__(launches, CUDA, format_of(torch.bfloat16)) is in_torch
     assert said in caplog.text
 

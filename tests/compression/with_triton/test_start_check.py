@@ -1,8 +1,6 @@
 """The check at a run's start passes the kernels, and catches faults that are planted in their source."""
 
-import importlib.util
 import re
-from pathlib import Path
 
 import pytest
 import torch
@@ -12,10 +10,10 @@ from disttrain.compression.row_column import on_gpu, triton_kernels
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.tools.selftest import coding
 from disttrain.tools.selftest.problem import Mismatch
+from tests.compression.with_triton.faults import with_a_fault
 from tests.fake_cuda import CUDA
 
 pytestmark = pytest.mark.usefixtures("gpu")
-SOURCE = Path(triton_kernels.__file__).read_text(encoding="utf-8")
 SMALL = Geometry.of_tiles(5, 8, 32, 4)
 SUM = "sums += _entries(integers, row_scales, column_scales, BITS) * weight"
 FUSED_SUM = "sums = (sums + _entries(integers, row_scales, column_scales, BITS).to(tl.float64) * tl.full([], weight, tl.float32))"
@@ -42,13 +40,7 @@ FAULTS = {
 def plant(monkeypatch, tmp_path):
     def with_fault(name):
         right, wrong, _ = FAULTS[name]
-        assert right in SOURCE
-        file = tmp_path / "faulty_kernels.py"
-        file.write_text(SOURCE.replace(right, wrong), encoding="utf-8")
-        spec = importlib.util.spec_from_file_location(file.stem, file)
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        monkeypatch.setattr(row_column, "triton_kernels", module)
+        monkeypatch.setattr(row_column, "triton_kernels", with_a_fault(triton_kernels, right, wrong, tmp_path))
 
     return with_fault
 
