@@ -127,7 +127,7 @@ def _joined_shards(rows: Tensor, read: Callable[[int], Tensor], indices: Sequenc
     return own
 
 
-class Changes(NamedTuple):
+class FoundChanges(NamedTuple):
     """The parts in which any process has ``changed`` weights, and whether any copy has ``differed`` from its owner's."""
 
     changed: set[CopiedPart]
@@ -155,7 +155,7 @@ class WeightCopy:
             self._exchange.warn(HAS_DIFFERED)
         return changes.changed
 
-    def find_changes(self, parts: Sequence[CopiedPart], compares: bool = False) -> Changes:
+    def find_changes(self, parts: Sequence[CopiedPart], compares: bool = False) -> FoundChanges:
         """Encodes what has changed in this process's shards, and lets all processes agree on the messages' sizes.
 
         It reads the shards in the order of the current stream. If it ``compares``, hosts also get the checksums of what has not
@@ -166,17 +166,17 @@ class WeightCopy:
         for stream in (self._streams.current_stream(), *self._readers):
             self._stream.wait_stream(stream)
         with self._streams.stream(self._stream):
-            changes: Changes = self._hosts.across.run(partial(self._find_changes, parts, compares))
+            changes: FoundChanges = self._hosts.across.run(partial(self._find_changes, parts, compares))
         self.wait()
         if len(parts) > 1:
             self._next = dict(pairwise(parts))
         return changes
 
-    def _find_changes(self, parts: Sequence[CopiedPart], compares: bool) -> Changes:
+    def _find_changes(self, parts: Sequence[CopiedPart], compares: bool) -> FoundChanges:
         hosts = self._hosts
         part_of = {piece: part for part in parts for piece in part.pieces}
         if not part_of:
-            return Changes(set(), differed=False)
+            return FoundChanges(set(), differed=False)
         own = torch.stack([size for part in parts for vector in part.vectors for size in vector.measure()])
         measured = hosts.gather_from_all(own.cpu())
         for part in parts:
@@ -191,7 +191,7 @@ class WeightCopy:
                 vector.encode(of_the_peers, hosts.host)
         found = dict(zip(part_of, measured.flatten(0, 1).T.tolist(), strict=True))
         changed = {part for piece, part in part_of.items() if max(found[piece]) > 0}
-        return Changes(changed, differed=any(piece.is_filled and WHOLE in found[piece] for piece in part_of))
+        return FoundChanges(changed, differed=any(piece.is_filled and WHOLE in found[piece] for piece in part_of))
 
     def refresh(self, part: CopiedPart, ahead: bool = False) -> None:
         """Sends what a part lacks, so that the current stream may read it. With ``ahead``, the next part travels too."""
