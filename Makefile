@@ -33,7 +33,7 @@ NEWEST_DEEPSPEED := 0.20.4
 MIDDLE_DEEPSPEEDS := 0.18.9 0.19.9
 DEEPSPEED ?= $(NEWEST_DEEPSPEED)
 test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
-	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/zero/with_deepspeed/test_*.py
+	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/routes/deepspeed/with_deepspeed/test_*.py
 
 test-slow-deepspeed:
 	$(MAKE) test-deepspeed DEEPSPEED=$(OLDEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
@@ -52,7 +52,7 @@ test-newest: .venv-deepspeed/$(NEWEST_DEEPSPEED)/ready
 	status=0; \
 	$(NEWEST_BIN)/pytest $(IN_PARALLEL) || status=1; \
 	TRITON_INTERPRET=1 $(NEWEST_BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py || status=1; \
-	PYTHONPATH=$(CURDIR)/$(<D) $(NEWEST_BIN)/pytest --numprocesses 2 tests/zero/with_deepspeed/test_*.py || status=1; \
+	PYTHONPATH=$(CURDIR)/$(<D) $(NEWEST_BIN)/pytest --numprocesses 2 tests/routes/deepspeed/with_deepspeed/test_*.py || status=1; \
 	exit $$status
 
 test-oldest:
@@ -68,7 +68,7 @@ test-ray: .venv/ready-dev
 
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
 # Tests that measure time have the machine to themselves afterwards, even if others have failed.
-test-slow: .venv/ready-dev test-ray $(if $(filter-out zero,$(AREA)),,test-slow-deepspeed)
+test-slow: .venv/ready-dev test-ray $(if $(filter-out routes,$(AREA)),,test-slow-deepspeed)
 	$(BIN)/pytest -m '(slow or hypothesis) and not timed and not ray' --all-examples $(IN_PARALLEL) tests/$(AREA); \
 	status=$$?; $(BIN)/pytest -m timed tests/$(AREA) || test $$? = 5 && exit $$status
 

@@ -9,8 +9,8 @@ from typing import Any
 from disttrain.compression import compressors
 from disttrain.config.usual_names import BY_USUAL_NAME
 from disttrain.optim import optimizers
+from disttrain.programs.attaching.setting_names import FILE, SECTIONS
 from disttrain.strategies import hints, strategies
-from disttrain.tools.attaching.setting_names import FILE, SECTIONS
 
 
 def _ours(registry: Any) -> dict[str, Any]:

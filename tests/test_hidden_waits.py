@@ -20,11 +20,11 @@ ALLOWED = {
     "hub/averaging/coordinator_mean.py numpy": 2,  # in a coordinator, on its CPU
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/contract.py item": 1,  # of a tensor on the CPU, when a run starts
-    "compression/estimates.py tolist": 1,  # of a tensor on the CPU
-    "compression/feedback_states.py cpu": 1,  # once, after a checkpoint in another layout
-    "compression/moving_states.py cpu": 1,  # likewise
-    "compression/grouped_mean.py cpu": 1,  # for a checkpoint
-    "compression/server_errors.py cpu": 1,  # for a checkpoint
+    "compression/feedback/estimates.py tolist": 1,  # of a tensor on the CPU
+    "compression/feedback/states.py cpu": 1,  # once, after a checkpoint in another layout
+    "compression/means/moving_states.py cpu": 1,  # likewise
+    "compression/means/grouped_mean.py cpu": 1,  # for a checkpoint
+    "compression/feedback/server_errors.py cpu": 1,  # for a checkpoint
     "compression/vector_passes.py numpy": 10,  # only for tensors on a CPU
     "compression/quantize.py nonzero": 1,  # only for tensors on a CPU
     "compression/power_sgd.py tolist": 1,  # whether a worker has announced entries that are zero

@@ -19,7 +19,7 @@ KNOW_TORCH_DISTRIBUTED = (
     "zero/",
     "training/worker/inner_fsdp.py",
     "tools/programs/",
-    "tools/link_speed.py",
+    "cli/link_speed.py",
     "launch/",
 )
 ASKED_FOR_BY_AN_ARGUMENT = {

@@ -8,7 +8,7 @@ import torch
 from packaging.version import Version
 
 from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
-from disttrain.zero import support
+from disttrain.routes.deepspeed import support
 from tests import newest
 from tests.floors import floors
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 def main(arguments: Sequence[str] | None = None) -> None:
     from disttrain.cli.commands import app
     from disttrain.launch.exit_codes import exit_code_of
-    from disttrain.tools.attaching.users_command import with_end_of_options
+    from disttrain.programs.attaching.users_command import with_end_of_options
 
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] in (["attach"], ["profile"]):

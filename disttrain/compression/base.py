@@ -85,7 +85,7 @@ class Compressor(ComponentConfig):
         """Returns the compressor for the flattened vector of a parameter. Most treat all shapes alike, and return themselves.
 
         One that needs the matrix's rows overrides the next two methods. They are separate because a message's description
-        (`codecs.py`) has only the number of columns, and no shape.
+        (`means/codecs.py`) has only the number of columns, and no shape.
         """
         return self.with_columns(self.columns_for(shape))
 
@@ -171,7 +171,7 @@ STATUS_BYTES = 1
 FINITE = 1
 NO_SPIKE = 2
 """A compressor writes the status byte 0 or ``FINITE``. A reducer raises ``FINITE`` to ``NO_SPIKE`` unless the gradient is far
-larger than the recent ones: see `spikes.py`."""
+larger than the recent ones: see `feedback/spikes.py`."""
 
 
 def is_built_in(component: ComponentConfig) -> bool:

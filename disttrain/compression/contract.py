@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import FINITE, Bound, Compressor, Contraction, MissingMethod, is_built_in
-from disttrain.compression.reducers import Exchange
+from disttrain.compression.means.reducers import Exchange
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.random import preserved_random_state

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from disttrain.core.log import logger
 from disttrain.core.user_cache import CacheEntry
-from disttrain.worlds.compression_time import compiling
+from disttrain.worlds.traffic import compiling
 
 COMPILER = ("cc", "-march=native", "-ffp-contract=off", "-fno-math-errno", "-fopenmp-simd", "-shared", "-fPIC")
 """The command. Without -ffp-contract=off, a fused multiply-add would round a product and a sum once, where torch rounds twice."""

@@ -14,8 +14,8 @@ Entries that are zero on all workers stay zero. Whole rows and columns of zeros 
 worker that has some sends infinity in place of its first factor. The mean shows that to all workers. They then send the true
 factor, and one bit for each entry that says whether it is zero.
 
-The class implements ``Exchange`` of `reducers.py`, and has no ``encode``. Its state "factor" is Q. In shapes, c counts stacked
-parameters of one shape, L the workers of this process, and d a parameter's entries.
+The class implements ``Exchange`` of `means/reducers.py`, and has no ``encode``. Its state "factor" is Q. In shapes, c counts
+stacked parameters of one shape, L the workers of this process, and d a parameter's entries.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,7 +28,7 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression.base import Bound, Compressor, Contraction, compressors, pack, unpack
-from disttrain.compression.reducers import Exchange, ReduceRequest, ReduceResult, as_sent, averaged
+from disttrain.compression.means.reducers import Exchange, ReduceRequest, ReduceResult, as_sent, averaged
 from disttrain.compression.zeros import may_have_zeros
 from disttrain.core.parameters import ParameterSlice
 from disttrain.core.products import product

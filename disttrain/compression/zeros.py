@@ -9,7 +9,7 @@ Three levels need two bits. So with one bit for each entry, such a block sends e
 two lowest bits of the scale say which. Error feedback sends the other half later.
 
 Nothing but the payload is needed to decode it. So workers need not agree on what is frozen, or since when.
-`quantize.py` calls :func:`coded` and :func:`decoded`, and `held_errors.py` calls :func:`at_rest`.
+`quantize.py` calls :func:`coded` and :func:`decoded`, and `feedback/held_errors.py` calls :func:`at_rest`.
 """
 
 from math import prod

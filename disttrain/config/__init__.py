@@ -1,7 +1,7 @@
 """The config of a run: its schema, and how a YAML file and the command line's overrides become one.
 
 Begin with ``RunConfig`` in `schema.py` for the settings, and with ``load_config`` in `load.py` for the loading.
-`recording/yaml.py` parses the file and remembers each value's line, so that a mistake is reported where it was written.
+`core/settings/yaml.py` parses the file and remembers each value's line, so that a mistake is reported where it was written.
 `usual_names.py` has the names that other tools give our settings.
 """
 

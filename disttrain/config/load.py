@@ -34,11 +34,11 @@ from disttrain.core.settings.validation import (
     name_components,
     validate,
 )
+from disttrain.core.settings.yaml import read_yaml, write_yaml
 from disttrain.core.versions import CONFIG, migration
 from disttrain.federated import FederatedConfig
 from disttrain.recording.run_folder import RunFolder, fault_of_directory
 from disttrain.recording.shares import read_shares
-from disttrain.recording.yaml import read_yaml, write_yaml
 from disttrain.tasks.data.base import USUAL_LENGTH, TokenTask
 
 STEPS, EPOCHS = ("training", "steps"), ("training", "epochs")

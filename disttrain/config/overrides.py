@@ -24,9 +24,9 @@ from disttrain.core.settings.validation import (
     name_components,
     validate,
 )
+from disttrain.core.settings.yaml import ParsedYaml, read_yaml
 from disttrain.optim import OptimizerConfig, optimizers
 from disttrain.optim.swapping import WrittenOptimizer, kept_settings, why_a_rate_is_needed
-from disttrain.recording.yaml import ParsedYaml, read_yaml
 
 Keys = tuple[str, ...]
 

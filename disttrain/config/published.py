@@ -8,7 +8,7 @@ from disttrain.config.load import LoadedConfig, load_config
 from disttrain.core.errors import UserError
 from disttrain.core.settings.errors import ConfigError
 from disttrain.core.settings.paths import Origin, dotted, leaves
-from disttrain.recording.yaml import read_yaml
+from disttrain.core.settings.yaml import read_yaml
 
 IMPORT_PATH = re.compile(r"'[^\W\d][\w.]*:[^\W\d][\w.]*'")
 """Matches ``package.module:attribute`` in the ``repr`` of a value, however deeply it is nested."""

@@ -8,7 +8,7 @@ A new key may also belong in one of these lists:
 - ``OWN_SETTINGS`` in `training/script/run.py`: settings that a script with its own loop decides itself.
 - ``ESSENTIAL`` in `training/checkpoint/resume.py`: settings that a resumed run must keep.
 - ``OF_THE_HOST`` in `training/worker/handshake.py`: settings in which hosts may differ.
-- ``UNUSED`` in `federated_runs/simulated/run.py`: settings that federated runs ignore.
+- ``UNUSED`` in `training/federated/simulated/run.py`: settings that federated runs ignore.
 """
 
 import re

@@ -1,6 +1,6 @@
 """Declares the private and undocumented names of torch that we use, and refuses a torch that lacks one.
 
-`driver/inner_ddp.py` and `driver/inner_fsdp2.py` have the names. Other files use those through the views there.
+`routes/ddp/inner.py` and `routes/fsdp2/inner.py` have the names. Other files use those through the views there.
 """
 
 from collections.abc import Callable

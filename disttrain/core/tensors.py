@@ -52,3 +52,7 @@ def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         pairs.setdefault((target.dtype, source.dtype), []).append((target, source))
     for alike in pairs.values():
         torch._foreach_copy_([target for target, _ in alike], [source for _, source in alike])
+
+
+def to_device(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    return batch[0].to(device, non_blocking=True), batch[1].to(device, non_blocking=True)

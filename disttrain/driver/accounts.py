@@ -6,16 +6,18 @@ Every entry point holds an :class:`Account`: ``Session`` for the built-in loop a
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from disttrain.core.errors import UserError
+from disttrain.core.summary import MEASURED
+from disttrain.core.waits import Cause
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.counters import InterfaceCounter, RunClock
 from disttrain.driver.model_state.buffers import settle_buffers
-from disttrain.driver.summary import summary_of
 from disttrain.strategies.base import buffer_policy
+from disttrain.worlds.process.memory import peak_memory_bytes
 from disttrain.worlds.traffic import all_reduce_wire_bytes
-from disttrain.worlds.waits import Cause
 
 
 class Account:
@@ -161,3 +163,18 @@ class Account:
 def ddp_step_bytes(module: nn.Module, num_workers: int) -> int:
     """Returns what a worker of torch's DDP sends in a step. Gradients are as wide as their parameters."""
     return all_reduce_wire_bytes(sum(p.nbytes for p in module.parameters() if p.requires_grad), num_workers)
+
+
+def summary_of(
+    completed: bool, step: int, last: Mapping[str, Any], module: nn.Module | str, device: torch.device
+) -> dict[str, Any]:
+    """Returns the common part of ``summary.json``, for a run that has made ``step`` steps; ``last`` is its last record."""
+    return {
+        "status": "finished" if completed else "stopped",
+        "steps": step,
+        "final_loss": last.get("loss"),
+        "validation_loss": last.get("validation_loss"),
+        **{name: value for name, value in last.items() if name.startswith(MEASURED)},
+        "model": module if isinstance(module, str) else type(module).__name__,
+        "peak_memory_bytes": peak_memory_bytes(device),
+    }

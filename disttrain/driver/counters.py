@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
-from disttrain.driver.gain import ExchangeTimes
-from disttrain.worlds.compression_time import compiling
+from disttrain.routes.account import ExchangeTimes
 from disttrain.worlds.timer import StepTimer
+from disttrain.worlds.traffic import compiling
 
 
 class RunClock:

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.errors import UserError
+from disttrain.routes.hybrid.ended_hosts import UNEQUAL_EXCHANGES
 from disttrain.worlds.world import InFlight, World
 
 
@@ -30,10 +31,6 @@ class Intent(IntEnum):
 
 
 STEP, INTENT, ORIGIN = range(3)  # the columns of a row
-UNEQUAL_EXCHANGES = (
-    "the hosts have made different numbers of backward passes in a step, and each pass exchanges gradients: call "
-    "model.set_requires_gradient_sync(False) before a step's earlier passes, and (True) before the last"
-)
 
 
 class _EarlyAnswer(NamedTuple):

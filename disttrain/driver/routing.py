@@ -7,15 +7,15 @@ from contextlib import ExitStack
 
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.driver.ddp.bucket_strides import agree_on_strides
-from disttrain.driver.ddp.hook import DDPRoute, in_ddp
-from disttrain.driver.ddp.switches import DDPWrapper, Wrapper, check_for_gradients, check_own_hook
+from disttrain.driver.in_step.chosen import ChosenRoute
+from disttrain.driver.in_step.delayed import DelayedRoute
+from disttrain.driver.in_step.route import StepRoute
+from disttrain.driver.in_step.trial_steps import TrialSteps
+from disttrain.driver.model_state.bucket_strides import agree_on_strides
 from disttrain.driver.model_state.whole import WholeWeights
-from disttrain.driver.routes.base import GradientRoute
-from disttrain.driver.routes.chosen import ChosenRoute
-from disttrain.driver.routes.delayed import DelayedRoute
-from disttrain.driver.routes.in_step import StepRoute
-from disttrain.driver.routes.trial_steps import TrialSteps
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.ddp.route import DDPRoute, in_ddp
+from disttrain.routes.ddp.wrapper import DDPWrapper, Wrapper, check_for_gradients, check_own_hook
 from disttrain.strategies.roles import DelegatesGradients, delays_gradients
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import World

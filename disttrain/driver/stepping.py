@@ -31,7 +31,6 @@ from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import replaced, untraced
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.driver.ddp.switches import Wrapper
 from disttrain.driver.model_state.buffer_rounds import BufferRounds, OwnBuffers
 from disttrain.driver.model_state.buffers import RunningStatistics
 from disttrain.driver.model_state.weights import ModelWeights
@@ -41,12 +40,13 @@ from disttrain.driver.optimizers.loss_scaling import LossScaling
 from disttrain.driver.optimizers.resetting import OptimizerReset
 from disttrain.driver.optimizers.successors import Successors
 from disttrain.driver.optimizers.traffic import OptimizerTraffic
-from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.status import StatusExchange
 from disttrain.driver.step_counts import StepCounts
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.optim.several import SeveralOptimizers, members_of
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.ddp.wrapper import Wrapper
 from disttrain.strategies.roles import ForwardOnly, rounds_of
 
 MOST_NON_FINITE = 20

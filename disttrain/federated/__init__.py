@@ -7,7 +7,7 @@ them and their samples, and ``link_compression.py`` compresses what is sent. ``r
 names the tensors in a vector, and ``vector_optimizer.py`` steps one by AdamW, Muon and the others. ``integer_state.py``
 merges the tensors that have no mean.
 
-These files see only flat vectors. ``disttrain.federated_runs`` runs them on models and data.
+These files see only flat vectors. ``disttrain.training.federated`` runs them on models and data.
 """
 
 from disttrain.federated.algorithms import fedamd, fedavg, feddyn, fedpage, mifa, rerce, scallion  # registers them

@@ -91,7 +91,7 @@ class MemberProcesses(SimulatedMembers):
     def _start(self) -> None:
         """Starts the members, and lets them begin once all are ready. Otherwise the first would take the others for lost."""
         context, book, self._inbox = get_context("forkserver"), self._book, SimpleQueue[Any]()
-        context.set_forkserver_preload([__name__, "disttrain.federated_runs.simulated.run", "torch._dynamo"])
+        context.set_forkserver_preload([__name__, "disttrain.training.federated.simulated.run", "torch._dynamo"])
         self._begun = self._begun._replace(round=self.round, x=self.x)  # which a checkpoint may have replaced
         plans, pipes = [self.plan(number) for number in range(self.config.rounds + 1)], []
         for number, listener in book.listeners.items():

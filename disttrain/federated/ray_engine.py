@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_map_only
 
 from disttrain.core.errors import UserError
 from disttrain.federated.rounds import Block, BlockEngine, BlockResult, EngineFailed
-from disttrain.ray_support.cluster import FETCH_SECONDS, ActorLost, result_of
+from disttrain.worlds.process.ray_cluster import FETCH_SECONDS, ActorLost, result_of
 from disttrain.worlds.process.start import start_cpu
 
 RETRIES = 2

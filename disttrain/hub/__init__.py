@@ -5,5 +5,5 @@
 - `private/` signs and encrypts the log with separate keys for each site.
 - `averaging/` computes a coordinator's mean. It is the only folder here that imports torch.
 
-``disttrain.elastic_runs`` builds worlds and drivers on this, and ``disttrain.federated_runs`` the rounds between real sites.
+``disttrain.elastic_runs`` builds worlds and drivers on this, and ``disttrain.training.federated`` the rounds between real sites.
 """

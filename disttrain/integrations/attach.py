@@ -27,24 +27,25 @@ from disttrain.driver.model_function import tokenizer_metadata
 from disttrain.driver.stepping import followed
 from disttrain.integrations.beginning import Starter, begin_alone, connect
 from disttrain.integrations.choice import chosen
-from disttrain.integrations.comm_hook import needs_no_optimizer
 from disttrain.integrations.divided_optimizer import warn_of_own_division
 from disttrain.integrations.first_broadcast import warn_of_broadcast
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.request import Request
-from disttrain.integrations.unwrapping import engine_in, innermost, parameter_ids, trains_with_deepspeed, unwrap
+from disttrain.integrations.unwrapping import innermost, parameter_ids, trains_with_deepspeed, unwrap
 from disttrain.optim import OptimizerConfig
+from disttrain.routes.deepspeed import engine_in
+from disttrain.routes.refusals import needs_no_optimizer
 from disttrain.strategies import DDPConfig, LocalConfig, OneByteConfig, StrategyConfig
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.same_start import logs_for_host
 
 if TYPE_CHECKING:
-    from disttrain.privacy.guard import Privacy
+    from disttrain.elastic_runs.privacy.guard import Privacy
 
 TRAINERS = {
-    "transformers.trainer": "disttrain.trainers.transformers_trainer.hooks",
-    "lightning": "disttrain.trainers.lightning_trainer.hooks",
+    "transformers.trainer": "disttrain.programs.trainers.transformers_trainer.hooks",
+    "lightning": "disttrain.programs.trainers.lightning_trainer.hooks",
 }
 """Maps the module that defines a Trainer to disttrain's module with the callback for it."""
 
@@ -128,11 +129,11 @@ def attach(
         tokenizer=tokenizer_metadata(tokenizer),
     )
     if engine_in(model) is not None or trains_with_deepspeed(model):
-        from disttrain.zero.attach import attach as attach_to_deepspeed
+        from disttrain.integrations.deepspeed import attach as attach_to_deepspeed
 
         return attach_to_deepspeed(model, optimizer, request, privacy)
     if privacy is not None or type(optimizer).__module__.startswith("opacus."):
-        from disttrain.privacy.guard import guarded
+        from disttrain.elastic_runs.privacy.guard import guarded
 
         model, optimizer = guarded(model, optimizer, request, privacy)
     if join is not None:

@@ -16,11 +16,12 @@ from disttrain.driver.attachment import Attachment, attach
 from disttrain.driver.balance.allocation import Row
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import given_pace
-from disttrain.driver.handshake import compare_optimizers, handshake_for_attach
+from disttrain.driver.in_step.route import OWN_GRADIENT
 from disttrain.driver.model_function import model_metadata, refuse_other_function
-from disttrain.driver.routes.in_step import OWN_GRADIENT
+from disttrain.driver.optimizers.comparison import compare_optimizers
 from disttrain.integrations.request import Request
 from disttrain.integrations.unwrapping import innermost
+from disttrain.routes.handshake import handshake_for_attach
 from disttrain.strategies import Strategy, StrategyConfig
 from disttrain.strategies.delayed import Delayed
 from disttrain.worlds import StackedWorld, TorchWorld, World

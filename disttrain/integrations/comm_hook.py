@@ -17,15 +17,15 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.admission import admit
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.versions import HOOK_STATE
-from disttrain.driver.ddp.hook import DDPRoute
-from disttrain.driver.ddp.switches import check_for_gradients
-from disttrain.driver.handshake import handshake_for_attach
-from disttrain.driver.inner_ddp import check_ddp, ignored_by
 from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.integrations.choice import chosen
+from disttrain.routes.ddp.inner import check_ddp, ignored_by
+from disttrain.routes.ddp.route import DDPRoute
+from disttrain.routes.ddp.wrapper import check_for_gradients
+from disttrain.routes.handshake import handshake_for_attach
+from disttrain.routes.refusals import refuse_what_needs_an_optimizer
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.every_step import DDPConfig, InGroupsConfig
 from disttrain.strategies.restoring import restore_states
 from disttrain.strategies.roles import HasArrangement
 from disttrain.worlds import TorchWorld
@@ -35,25 +35,6 @@ from disttrain.worlds.world import CPU
 
 LossScale = Callable[[torch.device], Tensor | float]
 """Returns the factor by which the present loss was multiplied."""
-WITH_AN_OPTIMIZER = "a Trainer, or a call of disttrain.attach(model, optimizer, STRATEGY) in your loop"
-
-
-def needs_no_optimizer(config: StrategyConfig) -> bool:
-    """Returns whether a strategy averages gradients during each backward.
-
-    ``InGroupsConfig`` is the base of those that compress.
-    """
-    return isinstance(config, DDPConfig) or (isinstance(config, InGroupsConfig) and not config.delay)
-
-
-def refuse_what_needs_an_optimizer(config: StrategyConfig) -> None:
-    """Raises a UserError unless the strategy does all of its work during backward."""
-    if needs_no_optimizer(config):
-        return
-    if isinstance(config, InGroupsConfig):
-        raise UserError(f"delay=1 works in the optimizer's step, so it needs {WITH_AN_OPTIMIZER}. Or remove it")
-    raise UserError(f"{config.name} works in the optimizer's step, as all rounds do, so it needs {WITH_AN_OPTIMIZER}. "
-                    "Or use one that averages gradients in every step: quantized, econtrol, ef21 or ddp_cast")  # fmt: skip
 
 
 class CommHookState:

@@ -7,9 +7,9 @@ from typing import Any
 from torch import nn
 
 from disttrain.core.log import logger
+from disttrain.core.summary import network_lines, result_lines
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.summary import network_lines, result_lines
 from disttrain.integrations.membership import FixedMembership, Membership
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.traffic import Traffic

@@ -11,8 +11,8 @@ from torch import nn
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
-from disttrain.driver.gain import BaselineTraffic, advice_entries, gain_entries
-from disttrain.driver.program_traffic import ProgramTraffic, ranks_nearby
+from disttrain.routes.account import BaselineTraffic, advice_entries, gain_entries
+from disttrain.routes.program_traffic import ProgramTraffic, ranks_nearby
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -83,7 +83,7 @@ class FixedMembership(Membership):
         self._of_fsdp = self._route.baseline
         self._has_others = account.world.size > 1 or self._of_fsdp is not None
         if account.world.size > 1 and fsdp_modules_of(self._attached.module):
-            from disttrain.driver.sharded.unattached_bytes import count_unattached_bytes  # whole models load no sharded code
+            from disttrain.routes.hybrid.baseline import count_unattached_bytes  # whole models load no sharded code
 
             self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
         self._program: ProgramTraffic | None = None

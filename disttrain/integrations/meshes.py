@@ -7,22 +7,22 @@ import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from disttrain.core.dtensors import is_sharded, reshard
+from disttrain.core.dtensors import reshard
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
-from disttrain.driver.handshake import handshake_for_attach
-from disttrain.driver.sharded.model import own_row, refuse_other_parallelism
 from disttrain.integrations.request import Request
 from disttrain.integrations.shard_groups import PlainFSDP, ShardedStarter, check_sharded, part_of
+from disttrain.routes.fsdp2.model import mesh_of, refuse_other_parallelism
+from disttrain.routes.full_shard.one_mesh import route_for_one_mesh
+from disttrain.routes.handshake import handshake_for_attach
+from disttrain.routes.hybrid.beginning import meshes_of_all
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig, keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -88,27 +88,6 @@ def begin_on_meshes(module: nn.Module, optimizers: Sequence[Optimizer], request:
     assert part is not None
     world = ShardedWorld(shard_group, groups.leaders, everybody.device, groups.peers)
     return Account(ShardedStarter(world, module, request, part).start(optimizers), config.name)
-
-
-def meshes_of_all(everybody: TorchWorld, module: nn.Module, seed: int) -> list[tuple[int, ...]]:
-    """Returns the ranks of each process's mesh.
-
-    A process that has not sharded its model is in ``handshake_for_attach`` now. This exchange matches the first one there, with
-    its keys ``host`` and ``seed``, so that this mistake raises an error and does not hang.
-    """
-    mesh = mesh_of(module)
-    own = None if mesh is None else own_row(mesh)
-    introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": seed, "mesh": own})
-    meshes = [process.get("mesh") for process in introductions]
-    if None in meshes:
-        raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "
-                        "processes. A mesh may have a single one")  # fmt: skip
-    return [tuple(mesh or ()) for mesh in meshes]
-
-
-def mesh_of(module: nn.Module) -> Any:
-    sharded: Any = next(filter(is_sharded, module.parameters()), None)
-    return None if sharded is None else sharded.device_mesh
 
 
 def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Request, world: ShardedWorld) -> Account:

@@ -13,14 +13,14 @@ from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
-from disttrain.driver.sharded.model import start_from_one_model
-from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart, part_for
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.integrations.beginning import Starter
 from disttrain.integrations.request import Request
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.several import members_of
+from disttrain.routes.fsdp2.model import start_from_one_model
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import counted_steps
 from disttrain.worlds.process.rendezvous import prepare_gloo

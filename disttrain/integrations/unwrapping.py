@@ -12,13 +12,14 @@ from disttrain.core.admission import admit
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
-from disttrain.driver.inner_ddp import check_ddp, ignored_by
-from disttrain.driver.inner_fsdp2 import check_fsdp
 from disttrain.driver.optimizers.successors import inner_optimizer
 from disttrain.driver.stepping import followed
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
 from disttrain.optim.several import SeveralOptimizers, members_of
+from disttrain.routes.ddp.inner import check_ddp, ignored_by
+from disttrain.routes.deepspeed import ENGINE
+from disttrain.routes.fsdp2.inner import check_fsdp
 
 SHARDS = {"FullyShardedDataParallel", "DTensor"}
 """Types of modules and parameters of which a worker holds only a part. Importing them takes a second, so these are names."""
@@ -27,8 +28,6 @@ SHARDED = (
     "`fsdp_version: 2` in Accelerate's config, or fsdp_config={\"version\": 2} in a Trainer's arguments. For a loop, see "
     "docs/sharding.md#from-deepspeed-or-fsdp1"
 )
-ENGINE = "DeepSpeedEngine"
-"""DeepSpeed may not be installed, so its class is known by name."""
 
 
 class Unwrapped(NamedTuple):
@@ -105,14 +104,6 @@ def innermost(model: Any) -> nn.Module:
     if not isinstance(model, nn.Module):
         raise UserError(f"attach() takes a module or a Trainer, not {type(model).__name__}")
     return model
-
-
-def engine_in(model: Any) -> Any:
-    """Returns the DeepSpeed engine that ``model`` is, or that Fabric has wrapped in it; else None."""
-    if not isinstance(model, nn.Module):
-        return None
-    inner = getattr(model, "_forward_module", model)
-    return inner if any(kind.__name__ == ENGINE for kind in type(inner).__mro__) else None
 
 
 def trains_with_deepspeed(trainer: Any) -> bool:

@@ -18,8 +18,6 @@ from disttrain.config import RunConfig, load_config
 from disttrain.config.published import load_published, named_code
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger, write_line
-from disttrain.federated_runs.consortium.run_model import built_at_a_site
-from disttrain.federated_runs.consortium.taking_part import SiteCode, take_part
 from disttrain.hub.protocol import entering, rules
 from disttrain.hub.protocol.connection import Cancelled, Timeouts, as_user_errors
 from disttrain.hub.protocol.entering import TOO_LATE
@@ -37,6 +35,8 @@ from disttrain.launch.restarts import has_begun_again, may_begin_again, resuming
 from disttrain.launch.supervision import WORKER, Ending, delete_failure_reports, report_ending, supervise
 from disttrain.launch.worker_pool import WorkerPool
 from disttrain.recording.run_folder import RunFolder
+from disttrain.training.federated.consortium.run_model import built_at_a_site
+from disttrain.training.federated.consortium.taking_part import SiteCode, take_part
 from disttrain.worlds.process.network import route_to
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave_world
 

@@ -21,6 +21,7 @@ from cyclopts import App, Parameter
 from cyclopts.validators import Number
 
 from disttrain.config import load_config
+from disttrain.config.templates import own_or_example
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.launch.exit_codes import claimed_folder, exit_code_of, raise_on_user_error, with_directory
@@ -33,9 +34,8 @@ from disttrain.launch.supervision import (
     log_stems,
     start_until_final,
 )
-from disttrain.ray_support.cluster import ActorLost, joined, missing, result_of
-from disttrain.templates import own_or_example
 from disttrain.worlds.process.rank_info import RankInfo, others, refuse_torchrun
+from disttrain.worlds.process.ray_cluster import ActorLost, joined, missing, result_of
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, WorkerOutcome, leave
 from disttrain.worlds.process.start import threads_asked_for
 

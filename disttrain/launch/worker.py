@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from disttrain.config.templates import own_or_example
 from disttrain.core.errors import UserError
 from disttrain.core.import_path import preload
 from disttrain.core.log import STDERR, STDOUT, show, show_on_stdout, writes_into
 from disttrain.launch.not_a_config import check_config_name
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.trackers import close_trackers
-from disttrain.templates import own_or_example
 from disttrain.worlds.process.rank_info import MEETING_POINT, SCRIPTS_FOLDER, RankInfo
 from disttrain.worlds.process.shutdown import (
     DONE,

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.parameters import Layout, alignment_of, lay_out
 from disttrain.driver.sharded.division import Division
-from disttrain.driver.sharded.own_shards import OwnShards
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.roles import HasStatesByParameter

@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from disttrain.compression.feedback_states import is_expendable
-from disttrain.compression.stacks import Stack
-from disttrain.strategies.full_shard.gradients import GradientBucket
-from disttrain.strategies.full_shard.messages import ROW
+from disttrain.compression.feedback.states import is_expendable
+from disttrain.compression.messages.shards import ROW
+from disttrain.compression.messages.stacks import Stack
+from disttrain.routes.shard_exchange.gradients import GradientBucket
 
 
 def in_todays_tiles(

@@ -277,7 +277,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     # Under any strategy, it has a copy of 16-bit weights beside float32 ones. Weights that stay in place do not read that.
     (ATTACH_STATE, 8): (9, _unchanged),
     (ATTACH_STATE, 9): (10, _attach_state_of_0_5),
-    # As in checkpoint 15 and attach state 8, error feedback is not in tiles. compression/moving_states.py moves it there.
+    # As in checkpoint 15 and attach state 8, error feedback is not in tiles. compression/means/moving_states.py moves it there.
     (HOOK_STATE, 1): (2, _unchanged),
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (FEDERATED_STATE, 2): (3, _unchanged),  # it lacks the sites' sizes, which its weighting does not need

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.driver.attachment import Attachment
 from disttrain.migrations.retired_strategies import for_the_successor
 from disttrain.migrations.whole_rounds import in_parts

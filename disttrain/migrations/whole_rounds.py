@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.parameters import Layout
 from disttrain.strategies.local_updates.engine import LocalUpdates
 

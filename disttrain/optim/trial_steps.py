@@ -1,6 +1,6 @@
 """Guesses the update that an optimizer will make with a mean that is still on its way. It writes no state.
 
-With ``delay: 1``, the workers' mean gradient arrives a step late. Meanwhile ``driver/routes/trial_steps.py`` moves the
+With ``delay: 1``, the workers' mean gradient arrives a step late. Meanwhile ``driver/in_step/trial_steps.py`` moves the
 weights by this guess, the *trial step*, so that the next gradient is taken about where the weights will be.
 
 Where the update hardly depends on the newest gradient, as with Muon's and COSMOS's momentum, the last update is guess enough.

@@ -1,9 +1,9 @@
-"""Formats the summary of any run as its closing lines. `driver/summary.py` has those that are not about federated rounds."""
+"""Formats the summary of any run as its closing lines. `core/summary.py` has those that are not about federated rounds."""
 
 from typing import Any
 
 from disttrain.core.formatting import readable_bytes, readable_seconds
-from disttrain.driver.summary import network_lines, result_lines
+from disttrain.core.summary import network_lines, result_lines
 
 
 def summary_lines(summary: dict[str, Any], unit: str | None) -> list[str]:

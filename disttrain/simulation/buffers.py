@@ -1,10 +1,10 @@
-"""Finds the buffers that simulated workers change, as `driver/model_state/buffer_broadcast.py` does for one process."""
+"""Finds the buffers that simulated workers change, as `routes/ddp/buffer_broadcast.py` does for one process."""
 
 import torch
 from torch import Tensor
 
-from disttrain.driver.model_state.buffer_broadcast import BufferWatch, locations_of_buffers
 from disttrain.driver.model_state.buffer_rounds import Rows
+from disttrain.routes.ddp.buffer_broadcast import BufferWatch, locations_of_buffers
 from disttrain.simulation.replicas import Replicas
 
 

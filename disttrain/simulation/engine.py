@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
 from disttrain.core.norms import CLIPPING_EPSILON
-from disttrain.driver.ddp.switches import shares_buffers
+from disttrain.driver.in_step.route import norm_of_the_mean
 from disttrain.driver.model_state.buffer_rounds import BufferRounds
-from disttrain.driver.routes.in_step import norm_of_the_mean
 from disttrain.optim.trial_steps import TrialTensors, write_trial_steps
+from disttrain.routes.ddp.wrapper import shares_buffers
 from disttrain.simulation.buffers import StackedBuffers
 from disttrain.simulation.replicas import Replicas
 from disttrain.strategies.anywhere import world_for
@@ -64,7 +64,7 @@ class Engine:
 
     @torch.no_grad()
     def share_buffers(self) -> None:
-        """Broadcasts changed buffers before a step's forward passes, as `driver/model_state/buffer_broadcast.py` does."""
+        """Broadcasts changed buffers before a step's forward passes, as `routes/ddp/buffer_broadcast.py` does."""
         if shares_buffers(self.strategy):
             for rows in self._buffers.ever_changed():
                 rows.copy_(self.world.broadcast(rows))

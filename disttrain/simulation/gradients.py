@@ -20,10 +20,10 @@ from torch.func import functional_call, grad_and_value, vmap
 from disttrain.core.errors import UserError
 from disttrain.core.modules import training_mode
 from disttrain.core.random import Stream, key
+from disttrain.core.tensors import to_device
 from disttrain.simulation.replicas import Replicas
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
-from disttrain.training.builtin_loop.reading import to_device
 
 Method: TypeAlias = Literal["vmap", "loop"]
 LARGE_PARAMETERS = 500_000

@@ -13,8 +13,8 @@ from disttrain.core import random
 from disttrain.core.errors import users_mistakes
 from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.core.hashes import sha256_of
+from disttrain.driver.accounts import summary_of
 from disttrain.driver.counters import RunClock
-from disttrain.driver.summary import summary_of
 from disttrain.recording.display import Display
 from disttrain.recording.recorder import Recorder
 from disttrain.recording.run_folder import RunFolder

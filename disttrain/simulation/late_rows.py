@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.config import RunConfig
+from disttrain.config.batches import batch_rules, slot_among
 from disttrain.core.random import Stream, key
 from disttrain.driver.balance.allocation import Row
 from disttrain.recording.timeline import Step, Timeline
@@ -24,9 +25,7 @@ from disttrain.strategies.roles import ToleratesLateRounds
 from disttrain.tasks.data import Corpus, make_order
 from disttrain.tasks.objectives.base import Objective
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.builtin_loop.passes import passes_of, weigher
-from disttrain.training.builtin_loop.reading import slot_among
-from disttrain.training.worker.assembly import batch_rules
+from disttrain.tasks.passes import passes_of, weigher
 
 
 class ReplayedWorkers:

@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt, ValidationEr
 from torch import Tensor, nn
 
 from disttrain.config import LoadedConfig
+from disttrain.config.batches import expect_samples
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
@@ -19,7 +20,6 @@ from disttrain.simulation.coordinated_world import RoundOutcome
 from disttrain.simulation.in_process import InProcessRun
 from disttrain.simulation.late_rows import ReplayedWorkers
 from disttrain.simulation.replicas import measure
-from disttrain.training.worker.assembly import expect_samples
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import start_cpu
 

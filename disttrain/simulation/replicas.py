@@ -12,9 +12,9 @@ from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import copy_sharing_base
 from disttrain.core.modules import training_mode
 from disttrain.core.parameters import FlatParameters, Layout
+from disttrain.core.tensors import to_device
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives import Objective
-from disttrain.training.builtin_loop.reading import to_device
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import CPU
 

@@ -12,13 +12,16 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.config import ConfigError, LoadedConfig, RunConfig
+from disttrain.config.batches import batch_rules, expect_samples
 from disttrain.core.consensus import consensus_distance
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.formatting import readable_bytes
+from disttrain.core.tensors import to_device
 from disttrain.driver.accounts import ddp_step_bytes
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import check_pace, given_pace
 from disttrain.driver.model_state.buffers import choice_of, settle_buffers
+from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.optim import GroupRow, table
 from disttrain.recording.run_folder import RunFolder, to_json
 from disttrain.recording.shares import write_shares
@@ -32,9 +35,6 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.tasks.data import make_order
 from disttrain.tasks.models.base import num_trainable
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.builtin_loop.reading import to_device
-from disttrain.training.worker.assembly import batch_rules, expect_samples
-from disttrain.training.worker.session import MOST_NON_FINITE
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process.memory import available_bytes
 from disttrain.worlds.process.shutdown import StopRequest

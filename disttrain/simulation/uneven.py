@@ -13,7 +13,7 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.tasks.data import Corpus, Order
 from disttrain.tasks.objectives.base import Objective
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.builtin_loop.passes import batch_groups, loss_factors, passes_of, weigher
+from disttrain.tasks.passes import batch_groups, loss_factors, passes_of, weigher
 
 
 class UnevenRows:

@@ -20,6 +20,7 @@ from disttrain.strategies.one_byte import OneByteConfig
 
 if TYPE_CHECKING:
     from disttrain.strategies.auto.strategy import AutoConfig
+    from disttrain.strategies.co2.config import CO2Config
     from disttrain.strategies.gossip.a2cid2 import A2CiD2Config
     from disttrain.strategies.gossip.choco import ChocoConfig
     from disttrain.strategies.gossip.gossip import DPSGDConfig, RareGossipConfig
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from disttrain.strategies.gossip.noloco import NoLoCoConfig
     from disttrain.strategies.gossip.quasi_global import QuasiGlobalMomentumConfig
     from disttrain.strategies.gossip.tracking import GradientTrackingConfig
-    from disttrain.strategies.local_updates.co2_config import CO2Config
     from disttrain.strategies.local_updates.diloco import DiLoCoConfig, LocalSGDConfig, SlowMoConfig, StreamingDiLoCoConfig
     from disttrain.strategies.local_updates.overlap_local_sgd import OverlapLocalSGDConfig
     from disttrain.strategies.thin_link.config import ThinLinkConfig
@@ -66,7 +66,7 @@ strategies.modules = {
     "a2cid2": "disttrain.strategies.gossip.a2cid2",
     "auto": "disttrain.strategies.auto.strategy",
     "choco": "disttrain.strategies.gossip.choco",
-    "co2": "disttrain.strategies.local_updates.co2_config",
+    "co2": "disttrain.strategies.co2.config",
     "diloco": "disttrain.strategies.local_updates.diloco",
     "dpsgd": "disttrain.strategies.gossip.gossip",
     "gossip": "disttrain.strategies.gossip.gossip",

@@ -13,7 +13,7 @@ In two other cases, a ``CompressedMean`` sends each parameter by itself: if a hu
 if a host's only worker has another compressor.
 
 Among many senders, an exchange has two phases, like a reduce-scatter and an all-gather. Each sender is then the server of one
-slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/reducers.py`.
+slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/means/reducers.py`.
 
 A gradient is ``[L, entries]``, where L counts this process's workers: one, unless they are simulated.
 
@@ -30,9 +30,9 @@ from torch import Tensor
 
 from disttrain.compression import EF14, EF21, CompactEF14, Compressor, EControl, Feedback, NoFeedback, PowerSGD, RowColumn
 from disttrain.compression.base import MissingMethod, is_built_in
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.feedback_states import is_expendable
-from disttrain.compression.grouped_mean import (
+from disttrain.compression.feedback.states import is_expendable
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.grouped_mean import (
     GroupedMean,
     Packing,
     StepOptions,
@@ -41,8 +41,8 @@ from disttrain.compression.grouped_mean import (
     whole_states,
     without_index,
 )
-from disttrain.compression.moving_states import LaidOutStates, move_states
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.means.moving_states import LaidOutStates, move_states
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.following_defaults import FollowingDefaults
 from disttrain.core.parameters import ParameterSlice
 from disttrain.strategies.base import share_of_ddp, strategies

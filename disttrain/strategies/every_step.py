@@ -12,8 +12,8 @@ from pydantic import Field, field_validator
 from torch import Tensor
 
 from disttrain.compression.base import DTYPES
-from disttrain.compression.by_parts import ByParts
-from disttrain.compression.stacks import FLAT, Stacking
+from disttrain.compression.means.pipelines import ByParts
+from disttrain.compression.messages.stacks import FLAT, Stacking
 from disttrain.compression.vector_passes import is_on_cpu
 from disttrain.core.parameters import ParameterSlice
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
@@ -29,7 +29,7 @@ from disttrain.worlds.world import World
 
 
 class DDP(OnlyAveragesGradients, Strategy):
-    """Leaves the averaging to torch's own all-reduce, which `driver/ddp/hook.py` starts for each bucket."""
+    """Leaves the averaging to torch's own all-reduce, which `routes/ddp/route.py` starts for each bucket."""
 
     replicated = True
     lockstep = True

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from disttrain.compression.compressed_mean import CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMeanConfig
 from disttrain.compression.power_sgd import PowerSGD
 
 DEFAULT_CURE = "use auto, thin_link or diloco"

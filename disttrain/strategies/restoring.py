@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.compression.feedback_states import is_expendable
+from disttrain.compression.feedback.states import is_expendable
 from disttrain.core.errors import UserError
 from disttrain.core.tensors import first_difference
 from disttrain.strategies.base import Strategy

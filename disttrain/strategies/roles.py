@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
-from disttrain.compression.compact_error import COMPACT_ERROR
+from disttrain.compression.feedback.compact_error import COMPACT_ERROR
 from disttrain.core.log import logger
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import copy_each_

@@ -1,9 +1,11 @@
-"""Runs one job of a lane in the background, and hands its result to whoever has started it.
+"""Runs a lane's jobs in the background, and hands each result to whoever has started the job.
 
 ``Lane.start`` of `world.py` returns an :class:`InFlight`. Nobody writes to a job's arguments until its result is taken. If
-training stands still for that result, the wait is counted in the worker's ``Traffic``.
+training stands still for that result, the wait is counted in the worker's ``Traffic``. Over gloo, jobs wait in a
+:class:`JobQueue`, which has the lane's thread.
 """
 
+import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +22,9 @@ from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.traffic import (
     Traffic,
 )
+
+IDLE_SECONDS = 2.0
+"""A lane's thread ends after this time without a job. The next job starts another."""
 
 
 class LaneThread(threading.Thread):
@@ -211,3 +216,42 @@ def _without_the_loops_modes() -> Iterator[None]:
 
 def name_of(job: Callable[..., Any]) -> str:
     return str(getattr(job, "__qualname__", type(job).__qualname__))
+
+
+class JobQueue:
+    """Calls functions in order, in one thread that is started on demand. While it waits, it keeps nothing of its lane alive."""
+
+    def __init__(self, name: str, device: torch.device) -> None:
+        self._name = name
+        self._device = device
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._has_a_thread = False
+        self._lock = threading.Lock()  # so that the thread does not end just as a job is added
+
+    def put(self, job: Callable[[], None]) -> None:
+        with self._lock:
+            self._jobs.put(job)
+            if not self._has_a_thread:
+                LaneThread(target=self._work, name=self._name, daemon=True).start_on(self._device)
+                self._has_a_thread = True
+
+    def stop_waiting(self) -> None:
+        """Lets the thread end as soon as it has no job. This takes no lock, so the garbage collector may call it."""
+        self._jobs.put(None)
+
+    def _work(self) -> None:
+        while self._run_next_job():
+            pass
+
+    def _run_next_job(self) -> bool:
+        """Returns whether the thread goes on."""
+        try:
+            job = self._jobs.get(timeout=IDLE_SECONDS)
+        except queue.Empty:
+            job = None
+        if job is None:
+            with self._lock:
+                self._has_a_thread = not self._jobs.empty()
+                return self._has_a_thread
+        job()
+        return True

@@ -134,7 +134,8 @@ class Update(NamedTuple):
     may_be_late: bool = False
     """Whether the worker keeps this delta, and sends it with its next one, if the round closes without it."""
     changed_rows: tuple[int, ...] = ()
-    """The rows of this process whose work has changed, or which have lost their EF21 estimate: see `compression/estimates.py`."""
+    """The rows of this process whose work has changed, or which have lost their EF21 estimate: see
+    `compression/feedback/estimates.py`."""
 
 
 class Header(NamedTuple):

@@ -22,15 +22,13 @@ from torch.distributed import ProcessGroup
 from torch.distributed.constants import default_pg_nccl_timeout
 
 from disttrain.worlds.alignment import send_aligned
-from disttrain.worlds.compression_time import KIND
 from disttrain.worlds.hosts import Hosts
-from disttrain.worlds.in_flight import is_in_the_background, name_of
-from disttrain.worlds.job_queue import JobQueue
+from disttrain.worlds.in_flight import JobQueue, is_in_the_background, name_of
 from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.process_groups import FOR_LANES, keep_for, new_group, shared_group
 from disttrain.worlds.side_stream import PinnedCopy, SideStream
 from disttrain.worlds.stacked_world import AbsentLane
-from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes, all_to_all_wire_bytes
+from disttrain.worlds.traffic import KIND, Traffic, all_reduce_wire_bytes, all_to_all_wire_bytes
 from disttrain.worlds.world import CPU, InFlight, Lane, World, members_of
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before torch 2.13

@@ -49,7 +49,7 @@ from disttrain.compression import (
     ScaledSign,
     TopK,
 )
-from disttrain.compression.reducers import Exchange, Gather, TwoPhase
+from disttrain.compression.means.reducers import Exchange, Gather, TwoPhase
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import CompressedConfig
 from disttrain.worlds import StackedWorld

@@ -39,11 +39,11 @@ from disttrain.federated import BatchedEngine, FederatedConfig, Federation
 from disttrain.federated.algorithms.fedavg import FedAvg
 from disttrain.federated.algorithms.scallion import SCAFFOLD
 from disttrain.federated.work import AlgorithmConfig
-from disttrain.federated_runs.simulated.model_problem import ModelProblem
-from disttrain.federated_runs.simulated.run import FederatedRun
 from disttrain.recording.run_folder import RunFolder
 from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification
+from disttrain.training.federated.simulated.model_problem import ModelProblem
+from disttrain.training.federated.simulated.run import FederatedRun
 from disttrain.worlds.process.memory import peak_memory_bytes
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import start_cpu

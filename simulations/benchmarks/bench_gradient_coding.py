@@ -14,10 +14,10 @@ from statistics import median
 
 import torch
 
+from disttrain.cli.planning.prediction import EventRecordingWorld
 from disttrain.compression import RowColumn
 from disttrain.core.parameters import lay_out
 from disttrain.strategies import CompressedConfig, EControlConfig, EF21Config, StrategyConfig
-from disttrain.tools.planning.prediction import EventRecordingWorld
 from disttrain.worlds.process.start import start_cpu
 from simulations.shared.tables import markdown
 from tests.fake_cuda import FakeCuda

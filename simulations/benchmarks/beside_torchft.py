@@ -24,7 +24,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from disttrain.tools.emulation.network import INTERFACE
+from disttrain.cli.emulation.network import INTERFACE
 from simulations.benchmarks.elastic_diary import read_diaries
 from simulations.benchmarks.torchft_peer import DELAY
 from simulations.shared.faults import Drill, Host, drill_parser, run_drill

@@ -25,9 +25,9 @@ from pathlib import Path
 
 import yaml
 
+from disttrain.cli.emulation.network import BRIDGE
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
-from disttrain.tools.emulation.network import BRIDGE
 from simulations.benchmarks.elastic_diary import CONFIG
 from simulations.shared.faults import Drill, Host, drill_parser, run_drill
 

@@ -28,13 +28,13 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
+from disttrain.cli.emulation.network import check_machine, isolated
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.quantities import parse_duration
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.joining import JoinLine, open_store
 from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND
 from disttrain.strategies.thin_link.defaults import Steps, for_fragments
-from disttrain.tools.emulation.network import check_machine, isolated
 from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.python_functions import functions, write_rows
 from simulations.shared.tables import markdown

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 
+from disttrain.cli.emulation.network import CLONE_NEWNET, _call_kernel, check_machine, isolated
 from disttrain.core.quantities import parse_bit_rate, parse_duration
 from disttrain.hub.protocol.connection import Connection
 from disttrain.hub.protocol.pieces import Streams, Transfer
@@ -28,7 +29,6 @@ from disttrain.hub.server import serving
 from disttrain.hub.store import metering
 from disttrain.hub.store.joining import OwnHub, new_line, open_store
 from disttrain.recording.run_folder import read_metrics
-from disttrain.tools.emulation.network import CLONE_NEWNET, _call_kernel, check_machine, isolated
 from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.wide_area import DISTTRAIN, HUB, Host, Line, WideArea, wait_for
 

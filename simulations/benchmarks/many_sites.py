@@ -30,7 +30,7 @@ import torch
 
 import disttrain
 from disttrain.compression import ScaledSign
-from disttrain.compression.codecs import VectorRun
+from disttrain.compression.means.codecs import VectorRun
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
 from disttrain.hub.averaging.coordinator_mean import codec_spec_for

@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from configs.plm import run as recipe
+from disttrain.cli.comparing.jobs import TrainingJob
+from disttrain.cli.exporting import export_run
 from disttrain.config import dump, load_config
 from disttrain.recording.display import readable_bytes
 from disttrain.recording.run_folder import read_object
-from disttrain.tools.comparing.jobs import TrainingJob
-from disttrain.tools.exporting import export_run
 from simulations.shared.places import RESULTS
 from simulations.shared.tables import markdown
 

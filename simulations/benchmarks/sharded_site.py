@@ -24,9 +24,9 @@ import torch.nn.functional as F
 from torch.distributed.fsdp import fully_shard
 
 import disttrain
-from disttrain.driver.sharded.building import blocks_of
 from disttrain.hub.store.joining import new_line
 from disttrain.optim import COSMOS, build_param_groups
+from disttrain.routes.fsdp2.building import blocks_of
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.models import PlmConfig
 from simulations.shared.tables import markdown

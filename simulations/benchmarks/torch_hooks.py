@@ -18,7 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from disttrain.core.parameters import Layout
-from disttrain.driver.ddp.hook import DDPRoute
+from disttrain.routes.ddp.route import DDPRoute
 from disttrain.strategies import strategies
 from disttrain.strategies.every_step import DDP, GradientConfig
 from disttrain.worlds.traffic import all_reduce_wire_bytes

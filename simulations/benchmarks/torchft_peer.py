@@ -15,10 +15,10 @@ import yaml
 from torch.distributed import TCPStore
 from torch.nn.functional import cross_entropy
 
+from disttrain.cli.emulation.network import BRIDGE
 from disttrain.core.hashes import sha256_of
 from disttrain.tasks.data.digits import DigitsConfig
 from disttrain.tasks.models.classifiers import MlpConfig
-from disttrain.tools.emulation.network import BRIDGE
 from disttrain.worlds.process.shutdown import leave
 from simulations.benchmarks.elastic_diary import CONFIG, VARIABLE, note, stretch_step
 

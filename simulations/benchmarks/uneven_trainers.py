@@ -104,7 +104,7 @@ def main() -> None:
     parser.add_argument("--step-seconds", type=float, default=0.1)
     options = parser.parse_args()
     os.environ |= {"HF_HUB_OFFLINE": "1", "ACCELERATE_USE_CPU": "true", "OMP_NUM_THREADS": "1"}
-    multiprocessing.set_forkserver_preload(["disttrain.trainers.transformers_trainer.hooks", "transformers.trainer"])
+    multiprocessing.set_forkserver_preload(["disttrain.programs.trainers.transformers_trainer.hooks", "transformers.trainer"])
     rows = []
     for case in options.slowness:
         slowness = [float(each) for each in case.split(",")]

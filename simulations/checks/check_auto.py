@@ -16,12 +16,12 @@ import sys
 import tempfile
 from pathlib import Path
 
+from disttrain.cli.emulation.network import LEAST
 from disttrain.core.quantities import format_bit_rate
 from disttrain.recording.run_folder import read_metrics
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.models.base import num_trainable
 from disttrain.tasks.models.plm import PlmConfig
-from disttrain.tools.emulation.network import LEAST
 from simulations.shared.emulated_runs import EMULATE, verdict
 
 CONFIG = """

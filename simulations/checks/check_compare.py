@@ -16,9 +16,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from disttrain.cli.planning.trial import Trial
 from disttrain.config import amended, dump, load_config
 from disttrain.recording.run_folder import read_metrics
-from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.process.start import start_cpu
 from disttrain.worlds.world import CPU
 from simulations.checks.check_plan import emulate

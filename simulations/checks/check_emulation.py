@@ -122,7 +122,7 @@ def machine() -> dict[str, int]:
     namespaces = subprocess.run(["lsns", "--noheadings", "-t", "net", "-o", "NS"], capture_output=True, text=True, check=True)
     links = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, check=True)
     commands = [path.read_bytes() for path in Path("/proc").glob("[0-9]*/cmdline") if path.exists()]
-    processes = [each for each in commands if b"disttrain.launch.worker" in each or b"disttrain.tools.emulation" in each]
+    processes = [each for each in commands if b"disttrain.launch.worker" in each or b"disttrain.cli.emulation" in each]
     return {
         "network namespaces": len(namespaces.stdout.split()),
         "links": len(links.stdout.splitlines()),

@@ -17,12 +17,12 @@ from typing import Any
 
 import torch
 
+from disttrain.cli.planning.choice import Forecast, ForecastInputs, Worker, forecast
+from disttrain.cli.planning.command import load_config_or_model, outlined, situation_of
+from disttrain.cli.planning.sharding import HYBRID, forecasts_of_fsdp
 from disttrain.core.parameters import Layout, lay_out
 from disttrain.strategies import DDPConfig, strategies
 from disttrain.strategies.auto.timeline import Link
-from disttrain.tools.planning.choice import Forecast, ForecastInputs, Worker, forecast
-from disttrain.tools.planning.command import load_config_or_model, outlined, situation_of
-from disttrain.tools.planning.sharding import HYBRID, forecasts_of_fsdp
 from simulations.benchmarks.gpu_step import TORCH, Case, Shapes, measure
 from simulations.benchmarks.gpu_step.client import LINKS
 from simulations.benchmarks.gpu_step.tables import name_of

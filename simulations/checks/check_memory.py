@@ -15,9 +15,9 @@ from tempfile import TemporaryDirectory
 
 import torch
 
+from disttrain.cli.planning.memory import estimate_from_outline, outline_of
+from disttrain.cli.planning.trial import Trial
 from disttrain.config import RunConfig, load_config
-from disttrain.tools.planning.memory import estimate_from_outline, outline_of
-from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.world import CPU
 from simulations.shared.resident_memory import CLEAR, resident
 

@@ -21,13 +21,13 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast, rehearsal_of
+from disttrain.cli.planning.trial import Trial
 from disttrain.config import dump, load_config
 from disttrain.core.quantities import parse_bit_rate
 from disttrain.recording.run_folder import read_metrics
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.auto.timeline import Link
-from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast, rehearsal_of
-from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.process.start import available_cores, start_cpu
 from disttrain.worlds.world import CPU
 from simulations.shared.emulated_runs import EMULATE, EmulatedRun, verdict

@@ -16,9 +16,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from disttrain.cli.emulation.network import INTERFACE, Network, check_machine, isolated, parse_link
 from disttrain.core.log import write_line
-from disttrain.tools.emulation.network import INTERFACE, Network, check_machine, isolated, parse_link
-from disttrain.tools.profiling.findings import SETTINGS
+from disttrain.programs.profiling.findings import SETTINGS
 
 PROGRAM = str(Path(__file__).with_name("plain_program.py"))
 DISTTRAIN = [sys.executable, "-m", "disttrain"]

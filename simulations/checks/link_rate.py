@@ -10,7 +10,7 @@ import time
 
 import torch
 
-from disttrain.tools.emulation.network import INTERFACE
+from disttrain.cli.emulation.network import INTERFACE
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import leave_world
 from disttrain.worlds.process.start import start_world

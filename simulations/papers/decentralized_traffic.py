@@ -20,10 +20,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from disttrain.config import load_config
-from disttrain.federated_runs.simulated.run import FederatedRun
 from disttrain.recording.run_folder import RunFolder, read_metrics
 from disttrain.simulation.in_process import Diverged
 from disttrain.simulation.run import Simulation
+from disttrain.training.federated.simulated.run import FederatedRun
 from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.places import CONFIGS
 

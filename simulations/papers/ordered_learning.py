@@ -41,9 +41,9 @@ from disttrain.federated.curriculum import (
     RandomOrderingConfig,
 )
 from disttrain.federated.participation import UniformConfig
-from disttrain.federated_runs.simulated.model_problem import ModelProblem
 from disttrain.tasks.data import LabelledDataset
 from disttrain.tasks.objectives import Classification
+from disttrain.training.federated.simulated.model_problem import ModelProblem
 from simulations.shared.mlp import build
 from simulations.shared.places import RESULTS
 

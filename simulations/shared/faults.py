@@ -23,7 +23,7 @@ from typing import NamedTuple, NoReturn
 
 import psutil
 
-from disttrain.tools.emulation.network import Network, check_machine, isolated, parse_link
+from disttrain.cli.emulation.network import Network, check_machine, isolated, parse_link
 from disttrain.worlds.process.shutdown import StopRequest
 from simulations.benchmarks.elastic_diary import STEP_SECONDS, VARIABLE, anchors_by_step, read_diaries
 

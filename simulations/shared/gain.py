@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from statistics import fmean
 
-from disttrain.tools.comparing.results import share_of_gain
+from disttrain.cli.comparing.results import share_of_gain
 
 SCALE = "(1 = DDP, 0 = one worker)"
 

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from disttrain.tools.comparing import rates
+from disttrain.cli.comparing import rates
 
 TUNING_SEED = 10
 """No table uses it."""

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from disttrain.tools.comparing.jobs import Failure, Trained
-from disttrain.tools.comparing.pools import LocalPool
-from disttrain.tools.comparing.runner import Runner
+from disttrain.cli.comparing.jobs import Failure, Trained
+from disttrain.cli.comparing.pools import LocalPool
+from disttrain.cli.comparing.runner import Runner
 from simulations.shared.trainings import Task, tell, unless_diverged
 
 WITHOUT_ROUNDS = ("ddp", "local")

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from disttrain.cli.comparing import jobs
+from disttrain.cli.comparing.runner import Outcomes
 from disttrain.config import dump, load_config
 from disttrain.recording.run_folder import RunFolder
 from disttrain.simulation.gradients import Method
 from disttrain.simulation.in_process import Diverged
 from disttrain.simulation.run import Simulation, check
-from disttrain.tools.comparing import jobs
-from disttrain.tools.comparing.runner import Outcomes
 from disttrain.worlds.process.shutdown import StopRequest
 from simulations.shared.places import CONFIGS
 

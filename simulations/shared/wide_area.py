@@ -2,7 +2,7 @@
 
 A process passes each site's IP packets from one TUN device to another. It delays them, drops some in both directions, and queues
 them for at most one round trip. That works on kernels without netem, up to some 100 Mbit/s in all. The bandwidth counts IP
-packets: TCP and TLS leave 96 % of it. Use it inside ``disttrain.tools.emulation.network.isolated``, whose namespace becomes the
+packets: TCP and TLS leave 96 % of it. Use it inside ``disttrain.cli.emulation.network.isolated``, whose namespace becomes the
 router.
 """
 

@@ -3,7 +3,7 @@
 import torch
 
 from disttrain.compression import QSGD, Cast, Int8, LowBit, ScaledSign, TopK
-from disttrain.compression.codecs import VectorRun
+from disttrain.compression.means.codecs import VectorRun
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager, codec_spec_for
 from disttrain.hub.protocol.messages import CodecSpec
 

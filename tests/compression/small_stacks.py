@@ -5,10 +5,9 @@ from unittest.mock import patch
 
 import torch
 
-from disttrain.compression import stacks
-from disttrain.compression.compact_error import COMPACT_KINDS, add_error_
-from disttrain.compression.grouped_mean import GroupedMean, Packing
-from disttrain.compression.tiles import plan
+from disttrain.compression.feedback.compact_error import COMPACT_KINDS, add_error_
+from disttrain.compression.means.grouped_mean import GroupedMean, Packing
+from disttrain.compression.messages import plan, stacks
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 

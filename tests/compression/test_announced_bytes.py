@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.compression import Int8, PowerSGD, ScaledSign, TopK
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 

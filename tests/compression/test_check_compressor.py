@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from disttrain.compression import PowerSGD, compressors
-from disttrain.testing import check_compressor
-from disttrain.testing.checking import BY_NAME
+from disttrain.testing import BY_NAME, check_compressor
 from tests.compression import own_compressors as own
 
 FAULTS = [

@@ -5,8 +5,9 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Cast, Int8, RowColumn, ScaledSign, TopK, Variance
-from disttrain.testing import check_compressor, properties
-from disttrain.testing.inputs import TrialInput
+from disttrain.compression.checks import properties
+from disttrain.compression.checks.inputs import TrialInput
+from disttrain.testing import check_compressor
 from tests.compression.vectors import (
     COMPRESSORS,
     KINDS,

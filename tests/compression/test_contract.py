@@ -11,8 +11,8 @@ from disttrain.compression import EF14, NoFeedback, contract
 from disttrain.compression.contract import check_contract
 from disttrain.core.errors import UserError
 from disttrain.federated.config import FederatedConfig
-from disttrain.federated_runs.consortium.replies import ReplyFormat
 from disttrain.strategies import strategies
+from disttrain.training.federated.consortium.replies import ReplyFormat
 from tests.compression import own_compressors as own
 from tests.compression.drive import begun, step
 from tests.compression.vectors import gaussian

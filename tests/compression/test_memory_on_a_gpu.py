@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.compression import ScaledSign, vector_passes
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 from tests.compression.vectors import gaussian

@@ -8,7 +8,7 @@ from torch import nn
 
 import disttrain
 from disttrain.compression import EF14, Int8, NoFeedback, RowColumn
-from disttrain.compression.compact_error import COMPACT_KINDS
+from disttrain.compression.feedback.compact_error import COMPACT_KINDS
 from disttrain.strategies import CompressedConfig, EControlConfig, EF21Config, QuantizedConfig
 from disttrain.strategies.restoring import restore_states
 from disttrain.worlds import StackedWorld

@@ -6,14 +6,14 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from disttrain.cli.planning.prediction import EventRecordingWorld
+from disttrain.cli.selftest import coding
 from disttrain.compression import EControl, RowColumn
 from disttrain.compression.row_column import launches, on_gpu, start_check
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.scattered import ScatteredRows
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
-from disttrain.tools.planning.prediction import EventRecordingWorld
-from disttrain.tools.selftest import coding
 from tests.compression.drive import compressed, step
 from tests.compression.fused import gpu_for_kernels
 from tests.compression.vectors import gaussian

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from disttrain.compression import EF14, EF21, EControl, Int8, NoFeedback, RowColumn
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 from tests.compression.drive import begun, step

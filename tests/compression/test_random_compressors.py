@@ -5,7 +5,7 @@ import torch
 from torch import tensor
 
 from disttrain.compression import QSGD, BlockTopK, Cast, Contraction, Int8, RandK, ScaledSign, TopK, Variance
-from disttrain.testing.inputs import PATTERNS
+from disttrain.compression.checks.inputs import PATTERNS
 from tests.compression.vectors import COMPRESSORS, decoded, gaussian
 
 N = 4000

@@ -10,7 +10,7 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EF21, EF21SGDM, Cast, EControl, NoFeedback, RowColumn, vector_passes
 from disttrain.compression.base import Recurrence
-from disttrain.compression.codecs import VectorRun, compressor_of_mean
+from disttrain.compression.means.codecs import VectorRun, compressor_of_mean
 from disttrain.compression.row_column import in_torch, kernels
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager, can_average, codec_spec_for

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch.utils._pytree import tree_leaves
 
+from disttrain.cli.planning.prediction import EventRecordingWorld
 from disttrain.compression import EF14, EControl, RowColumn, vector_passes
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import lay_out
-from disttrain.tools.planning.prediction import EventRecordingWorld
 from tests.compression.vectors import gaussian
 from tests.fake_cuda import CudaTensor, FakeCuda
 

@@ -6,8 +6,9 @@ import pytest
 import torch
 from hypothesis import given, settings, strategies as st
 
-from disttrain.compression import EF14, EF21, EF21SGDM, CompactEF14, EControl, Identity, Int8, PowerSGD, RowColumn, spikes
-from disttrain.compression.spikes import NORM_LIMIT
+from disttrain.compression import EF14, EF21, EF21SGDM, CompactEF14, EControl, Identity, Int8, PowerSGD, RowColumn
+from disttrain.compression.feedback import spikes
+from disttrain.compression.feedback.spikes import NORM_LIMIT
 from tests.compression.drive import begun, step
 from tests.compression.small_stacks import entries_of
 from tests.compression.vectors import gaussian

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EControl, Identity, Int8, RowColumn
-from disttrain.compression.grouped_mean import group_wire_bytes, stacking_for, whole_states
+from disttrain.compression.means.grouped_mean import group_wire_bytes, stacking_for, whole_states
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.strategies import CompressedConfig, DDPCastConfig, EControlConfig
 from tests.compression.small_stacks import SHAPES, begun, drawn, layout_of, mean_of, small_stacks

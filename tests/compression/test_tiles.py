@@ -8,12 +8,12 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import RowColumn
-from disttrain.compression.grouped_mean import group_wire_bytes
+from disttrain.compression.means.grouped_mean import group_wire_bytes
+from disttrain.compression.messages.plan import Tiling
+from disttrain.compression.messages.tiles import TileStack
 from disttrain.compression.row_column import kernels
+from disttrain.compression.row_column.in_tiles import RowColumnInTiles
 from disttrain.compression.row_column.scattered import MOST_TENSORS
-from disttrain.compression.tiles.compressor import RowColumnInTiles
-from disttrain.compression.tiles.plan import Tiling
-from disttrain.compression.tiles.stack import TileStack
 from disttrain.strategies import EControlConfig, QuantizedConfig
 from disttrain.worlds import TorchWorld
 from simulations.shared.architectures import ARCHITECTURES

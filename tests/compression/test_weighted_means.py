@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, EF21, BlockTopK, Cast, Identity, Int8, NoFeedback, PowerSGD, ScaledSign
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.hub.protocol.run_state import new_spec

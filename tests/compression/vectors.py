@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, LowBit, RandK, ScaledSign, TopK
-from disttrain.testing.inputs import (
+from disttrain.compression.checks.inputs import (
     DTYPES,
     KINDS,
     SEEDS as SEEDS,

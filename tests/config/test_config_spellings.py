@@ -2,8 +2,8 @@
 
 import pytest
 
+from disttrain.cli.emulation.network import ShapedLink, parse_link
 from disttrain.config import ConfigError, load_config
-from disttrain.tools.emulation.network import ShapedLink, parse_link
 
 
 @pytest.fixture

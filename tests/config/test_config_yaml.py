@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from disttrain.core.settings.paths import Origin, leaves
-from disttrain.recording.yaml import MAX_DEPTH, MAX_VALUES, read_yaml, write_yaml
+from disttrain.core.settings.yaml import MAX_DEPTH, MAX_VALUES, read_yaml, write_yaml
 
 keys = st.text(st.characters(codec="utf-8"), max_size=30)
 numbers = st.integers(-(2**70), 2**70) | st.floats(allow_nan=False, allow_infinity=False)

@@ -7,8 +7,8 @@ from disttrain.config import ConfigError, dump, load_config
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
 from disttrain.launch import worker
+from disttrain.programs.attaching.layers import layers_of
 from disttrain.strategies import CO2Config, EControlConfig
-from disttrain.tools.attaching.layers import layers_of
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.driver.loops import logged

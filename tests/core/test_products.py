@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from disttrain.compression import PowerSGD, ScaledSign
-from disttrain.compression.alike import ALONE
-from disttrain.compression.compressed_mean import CompressedMean, CompressedMeanConfig
+from disttrain.compression.means.alike import ALONE
+from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.core.parameters import lay_out
 from disttrain.core.products import lengths, product
 from disttrain.optim import COSMOS, SOAP

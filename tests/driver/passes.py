@@ -11,12 +11,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.dtensors import gathered, shard_of
-from disttrain.driver.full_shard.route import route_for_a_full_shard
 from disttrain.integrations.choice import chosen
-from disttrain.tools.programs.sharded_hook import hook_into_shards
+from disttrain.routes.full_shard.route import route_for_a_full_shard
+from disttrain.routes.hybrid.beginning import hook_into_shards
 from disttrain.worlds.traffic import Traffic
-from tests.full_shard.loops import on_hosts_of
 from tests.optim.sharded_modules import mesh_of
+from tests.routes.full_shard.loops import on_hosts_of
 
 WIDTH = 64
 EXACT = {"strategy": "compressed", "compressor": {"name": "identity"}, "feedback": {"name": "none"}}

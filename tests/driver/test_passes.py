@@ -10,8 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.errors import UserError
-from disttrain.driver.ddp import earlier_means
-from disttrain.driver.sharded.added_gradients import AddedGradients
+from disttrain.routes.ddp import earlier_means
+from disttrain.routes.hybrid.added_gradients import AddedGradients
 from tests.driver.loops import results_of, slow_after
 from tests.driver.passes import (
     CHANGES,

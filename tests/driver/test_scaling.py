@@ -6,8 +6,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
+from disttrain.cli.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.strategies import strategies
-from disttrain.tools.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.worlds.world import CPU
 
 STEPS = 12

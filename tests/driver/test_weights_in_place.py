@@ -17,8 +17,8 @@ from disttrain.core.errors import UserError
 from disttrain.core.parameters import ParameterVector
 from disttrain.core.shared_memory import held_elsewhere
 from disttrain.driver.attachment import Attachment, attach
-from disttrain.driver.ddp.hook import DDPRoute
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment
+from disttrain.routes.ddp.route import DDPRoute
 from disttrain.strategies import QuantizedConfig
 from disttrain.strategies.compressed import Compressed
 from disttrain.worlds import TorchWorld

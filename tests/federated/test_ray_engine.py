@@ -24,7 +24,7 @@ from disttrain.federated.algorithms.scallion import SCAFCOM
 from disttrain.federated.curriculum import EasyFirstConfig, Ordered, PacingConfig
 from disttrain.federated.ray_engine import RayEngine
 from disttrain.federated.rounds import EngineFailed, SerialEngine
-from disttrain.ray_support import cluster as ray_cluster
+from disttrain.worlds.process import ray_cluster as ray_cluster
 from tests.federated.faults import Faulty
 from tests.federated.quadratics import federation, run
 from tests.federated.states import equal

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import Int8, ScaledSign, TopK
-from disttrain.compression.codecs import VectorRun, compressor_of_mean
+from disttrain.compression.means.codecs import VectorRun, compressor_of_mean
 from disttrain.hub.averaging import coordinator_mean
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager, codec_spec_for
 from disttrain.hub.protocol.messages import CodecSpec

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 from scipy.stats import trim_mean
 
-from disttrain.compression.codecs import compressor_of_mean
+from disttrain.compression.means.codecs import compressor_of_mean
 from disttrain.hub.averaging import coordinator_mean, robust_means
 from disttrain.hub.averaging.coordinator_mean import PayloadAverager
 from disttrain.hub.averaging.robust_means import MeanConfig

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import disttrain
+from tests.cli.emulation.emulated import Emulation, needs_root
 from tests.integrations.hosts import digest, quiet
 from tests.integrations.trainers import trainer
-from tests.tools.emulation.emulated import Emulation, needs_root
 
 SCRIPT = """
 import json, os, sys, time

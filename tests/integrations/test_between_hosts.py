@@ -87,7 +87,7 @@ def test_rounds_that_began_on_one_machine_go_on_without_groups(launched, config,
 
 def as_an_earlier_release(*arguments):
     """It had no groups, relayed no parts, and saved no arrangement."""
-    from disttrain.compression.compressed_mean import CompressedMean
+    from disttrain.compression.means.compressed_mean import CompressedMean
     from disttrain.strategies.compressed import Compressed
     from disttrain.training.checkpoint import store
     from disttrain.worlds.hosts import Hosts

@@ -14,12 +14,12 @@ from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceS
 
 import disttrain
 from disttrain.core.errors import UserError
-from disttrain.driver.routes import proofs
-from disttrain.driver.routes.gradient_jobs import GradientJobs
-from disttrain.driver.sharded import proof
-from disttrain.driver.sharded.hybrid import ReplicaSwitch
 from disttrain.integrations.choice import chosen
-from disttrain.tools.programs.sharded_hook import hook_into_shards
+from disttrain.routes import proofs
+from disttrain.routes.gradient_jobs import GradientJobs
+from disttrain.routes.hybrid import proof
+from disttrain.routes.hybrid.beginning import hook_into_shards
+from disttrain.routes.hybrid.replicas import ReplicaSwitch
 from disttrain.worlds.world import World
 from tests.integrations.fixed_sites import weights_of
 from tests.integrations.sharded_loops import WIDTH, Model

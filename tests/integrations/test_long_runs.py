@@ -32,7 +32,7 @@ from tests.waiting import wait_until
 
 
 def test_a_lane_has_a_thread_only_while_it_has_jobs(line, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("disttrain.worlds.job_queue.IDLE_SECONDS", 0.01)
+    monkeypatch.setattr("disttrain.worlds.in_flight.IDLE_SECONDS", 0.01)
     before = set(threading.enumerate())
 
     def await_the_threads_end(_=None):

@@ -7,14 +7,14 @@ import pytest
 import torch
 from torch.distributed.fsdp import register_fsdp_forward_method
 
-from disttrain.compression.compressed_mean import CompressedMean
-from disttrain.compression.tiles.compressor import RowColumnInTiles
-from disttrain.compression.tiles.plan import Tiling
+from disttrain.compression.means.compressed_mean import CompressedMean
+from disttrain.compression.messages.plan import Tiling
+from disttrain.compression.row_column.in_tiles import RowColumnInTiles
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out
 from disttrain.core.wrapping import wrap
-from disttrain.driver.routes import gradient_jobs
+from disttrain.routes import gradient_jobs
 from disttrain.strategies import EControlConfig
 from disttrain.worlds import StackedWorld
 from tests.compression.small_stacks import small_stacks

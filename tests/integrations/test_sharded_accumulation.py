@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader
 
 import disttrain
 from disttrain.core.dtensors import is_sharded
-from disttrain.driver.sharded.shard_gradients import FSDPRoute
-from disttrain.strategies.full_shard.gradients import GradientBucket
+from disttrain.routes.hybrid.route import FSDPRoute
+from disttrain.routes.shard_exchange.gradients import GradientBucket
 from tests.integrations.fixed_sites import sharded
 from tests.integrations.hosts import quiet, rank
 from tests.integrations.sharded_trainers import let_accelerate_shard_on_cpus, on_hosts_of
@@ -59,7 +59,9 @@ def by_trainer(folder):
 
 
 def by_trainer_on_a_hybrid_mesh(folder):
-    with patch("disttrain.trainers.transformers_trainer.hooks.why_inside_hosts", lambda *_: "a checkpoint has that mesh"):
+    with patch(
+        "disttrain.programs.trainers.transformers_trainer.hooks.why_inside_hosts", lambda *_: "a checkpoint has that mesh"
+    ):
         by_trainer(folder)
 
 

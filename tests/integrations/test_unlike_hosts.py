@@ -11,13 +11,13 @@ import torch
 from torch import nn
 
 import disttrain
+from disttrain.cli.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
 from disttrain.core.errors import UserError
 from disttrain.elastic_runs.worlds.entering import _entered
 from disttrain.hub.protocol.messages import RunTerms
 from disttrain.hub.store import joining
 from disttrain.optim import MuonConfig, muon
 from disttrain.strategies.thin_link.refined_steps import RefinedSteps
-from disttrain.tools.selftest.problem import WIDTH, distance, held_out_loss, loss_of, network, samples, weights_of
 from disttrain.worlds.world import CPU
 from tests.driver.formats import CONVERTED, Quadratic, converted, strides_of
 from tests.driver.loops import flat

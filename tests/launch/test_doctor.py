@@ -9,10 +9,10 @@ from importlib.metadata import PackageNotFoundError
 
 import pytest
 
+from disttrain.cli import doctor as checks
+from disttrain.cli.doctor import doctor
+from disttrain.cli.link_speed import interfaces, measure, pairs
 from disttrain.core.errors import install_hint
-from disttrain.tools import doctor as checks
-from disttrain.tools.doctor import doctor
-from disttrain.tools.link_speed import interfaces, measure, pairs
 from tests.launch.launchers import FOREIGN, MPIEXEC, ROOT, TORCHRUN, finished
 
 SHAPED = """

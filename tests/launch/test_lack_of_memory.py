@@ -11,7 +11,7 @@ from cyclopts import App
 
 from disttrain.launch.exit_codes import exit_code_of
 from disttrain.tasks.models.pretrained import blamed_on
-from tests.federated_runs.consortium.study import ended, study as study
+from tests.training.federated.consortium.study import ended, study as study
 
 
 def failing(error):

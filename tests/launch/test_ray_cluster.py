@@ -10,7 +10,7 @@ import pytest
 from disttrain.core.errors import UserError
 from disttrain.launch.exit_codes import exit_code_of
 from disttrain.launch.ray_cluster import RayPlacement, app, check, in_rank_order, ranks, reserved_cpus, variables
-from disttrain.ray_support.cluster import reason_of_death
+from disttrain.worlds.process.ray_cluster import reason_of_death
 from tests.launch.launchers import (
     LONG,
     RAY,

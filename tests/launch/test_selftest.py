@@ -8,10 +8,10 @@ from importlib import import_module
 import pytest
 import torch
 
-import disttrain.tools.doctor
+import disttrain.cli.doctor
 from disttrain.cli import main
-from disttrain.tools.selftest import hosts, problem, running
-from disttrain.tools.selftest.checks import CHECKS, Check
+from disttrain.cli.selftest import hosts, problem, running
+from disttrain.cli.selftest.checks import CHECKS, Check
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import own_gpu
 from tests.fake_cuda import CUDA, FakeCuda
@@ -28,7 +28,7 @@ def on_a_fake_gpu(name, capability, folder):
         for key in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             os.environ.pop(key, None)
     if name == "trainer":
-        import_module("disttrain.tools.selftest.trainer")  # or it would look for a real GPU's libraries
+        import_module("disttrain.cli.selftest.trainer")  # or it would look for a real GPU's libraries
         import_module("accelerate.state").get_torch_accelerator_backend = lambda: ("cuda", torch.cuda)
     with machine(FakeCuda(capability, counts_memory=name == "trainer")) as gpu:
         return CHECKS[name].run(CUDA), gpu.dtypes
@@ -54,7 +54,7 @@ def test_a_check_passes_on_a_fake_gpu(launched, tmp_path, name, capability, dtyp
 
 def sharded_on_fake_gpus(frees_copies):
     if not frees_copies:
-        import_module("disttrain.driver.sharded.autocast")._is_casting = lambda layer: False
+        import_module("disttrain.routes.fsdp2.autocast")._is_casting = lambda layer: False
     with gpus_with_nccl(counts_memory=True) as gpu:
         try:
             return CHECKS["fsdp"].run(CUDA), gpu.connected
@@ -144,7 +144,7 @@ def test_a_gpu_whose_driver_is_too_old_is_none(monkeypatch, capsys):
     monkeypatch.setattr("shutil.which", lambda name: name)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     assert own_gpu(RankInfo()) is None
-    assert "update the driver" in disttrain.tools.doctor._gpu().mend
+    assert "update the driver" in disttrain.cli.doctor._gpu().mend
     with pytest.raises(SystemExit) as ended:
         main(["doctor", "--gpu"])
     assert ended.value.code == 2

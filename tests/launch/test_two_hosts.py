@@ -13,8 +13,8 @@ import torch.distributed as dist
 
 import disttrain
 from disttrain import cli
+from disttrain.config.templates import FILES
 from disttrain.launch import worker
-from disttrain.templates import FILES
 from disttrain.worlds.process import reachability, waiting
 from disttrain.worlds.process.network import gloo_on, interfaces
 from disttrain.worlds.process.rendezvous import prepare_gloo

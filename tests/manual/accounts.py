@@ -22,10 +22,10 @@ ELSEWHERE = {
     ("preferences.md", "DPOTrainer"): (
         "integrations/test_preference_losses.py::test_the_guides_trainer_learns_with_a_loss_that_trl_lacks"
     ),
-    ("results.md", "from_pretrained"): "tools/test_exporting.py::test_the_example_of_the_page_runs",
+    ("results.md", "from_pretrained"): "cli/test_exporting.py::test_the_example_of_the_page_runs",
     ("data.md", '"tool_calls"'): "tasks/data/test_tool_calls.py::test_the_pages_row_is_learned",
     ("data.md", '"parent_id"'): "tasks/data/test_trees.py::test_the_pages_messages_are_one_example",
-    ("extend.md", "SignOfMean"): "federated_runs/simulated/test_federated.py::test_an_algorithm_of_the_users_own",
+    ("extend.md", "SignOfMean"): "training/federated/simulated/test_federated.py::test_an_algorithm_of_the_users_own",
     ("server.md", "tar -"): ("manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"),
     ("server.md", "continue-run"): ("manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"),
     # These do the same in their own words.
@@ -40,13 +40,13 @@ ELSEWHERE = {
     ("privacy.md", "disttrain invite"): (
         "hub/private/test_processes.py::test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again"
     ),
-    ("trainers.md", "disttrain attach"): "tools/test_attaching.py::test_two_sites_of_trls_command_line_meet_at_a_hub",
-    ("own_program.md", "disttrain profile"): "tools/profiling/test_command.py::test_two_hosts_leave_their_folder_as_it_was",
+    ("trainers.md", "disttrain attach"): "programs/test_attaching.py::test_two_sites_of_trls_command_line_meet_at_a_hub",
+    ("own_program.md", "disttrain profile"): "programs/profiling/test_command.py::test_two_hosts_leave_their_folder_as_it_was",
     ("own_program.md", "CommHookState"): "integrations/test_comm_hook.py::test_the_hook_gives_the_weights_of_attach",
     ("configs/plm/README.md", "run.py"): "training/test_plm_recipe.py::test_all_stages_run_once",
     ("cluster.md", "ray_cluster"): "launch/test_ray_cluster.py::test_ray_leads_to_torchruns_weights",
     ("federated.md", "--hub ADDRESS"): (
-        "federated_runs/consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
+        "training/federated/consortium/test_behind_nat.py::test_three_sites_tune_one_adapter_from_a_wheel_and_their_rows_stay_with_them"
     ),
 }
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch.utils.data import TensorDataset
 
-from disttrain.templates.example_data import conversations
+from disttrain.config.templates.example_data import conversations
 from tests.tasks.models.pretrained import save_model
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -12,9 +12,9 @@ from ruamel.yaml import YAML
 from safetensors.torch import load_file
 
 import disttrain
+from disttrain.cli.emulation.command import load_events
 from disttrain.core.dtensors import is_sharded
 from disttrain.hub.store.joining import new_line
-from disttrain.tools.emulation.command import load_events
 from disttrain.worlds import TorchWorld
 from tests.manual.belongings import NAMES, MyModel, dataset, loss_function
 from tests.manual.terminal import finished_runs, shrunk

@@ -17,8 +17,8 @@ from unittest.mock import patch
 import pytest
 from torch.distributed.run import get_args_parser
 
+from disttrain.cli.emulation.network import check_machine
 from disttrain.core.errors import UserError
-from disttrain.tools.emulation.network import check_machine
 from tests.huggingface_variables import set_variables
 from tests.kit import WorkerFailed, run_workers
 from tests.launch.launchers import ROOT, Launched

@@ -10,8 +10,8 @@ import pytest
 from disttrain.hub.private.owner import admitting, invite
 from disttrain.hub.protocol.run_state import RunState, new_spec
 from disttrain.hub.store.joining import JoinLine, open_store
-from tests.federated_runs.consortium.study import NAMES, ended, study as study
 from tests.manual.blocks import block_with
+from tests.training.federated.consortium.study import NAMES, ended, study as study
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

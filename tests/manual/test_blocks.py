@@ -8,7 +8,7 @@ import pytest
 
 from disttrain.cli.commands import app
 from disttrain.config import load_config
-from disttrain.tools.attaching.users_command import with_end_of_options
+from disttrain.programs.attaching.users_command import with_end_of_options
 from tests.manual import frames
 from tests.manual.accounts import ELSEWHERE, FRAMES, way_to_run
 from tests.manual.blocks import BLOCKS, GENERATED, PAGES, ROOT, Block

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from disttrain.testing.checking import BY_NAME
+from disttrain.testing import BY_NAME
 from tests.manual.blocks import ROOT
 from tests.releases.processes import succeed
 

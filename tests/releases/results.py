@@ -20,7 +20,7 @@ WITH_FEEDBACK = ["econtrol", "whole_hosts_econtrol", "whole_hosts_delay", "shard
 NOW_IN_TILES = dict.fromkeys(product(["3c59eab", "5df582a"], WITH_FEEDBACK), 0.3)
 """Tiles round every entry anew, which moves such a run by about 0.2. `test_stored.py` also resumes it with its former scales."""
 WITH_EXACT_WEIGHTS = {("0c2bfdd", "full_shard_econtrol"): 0.25}
-"""The release has rounded the weights, and had other tiles. `tests/full_shard/test_tiles.py` compares the states."""
+"""The release has rounded the weights, and had other tiles. `tests/routes/full_shard/test_tiles.py` compares the states."""
 
 
 def distance(one, other):

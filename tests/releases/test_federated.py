@@ -10,11 +10,11 @@ from safetensors.torch import load_file
 
 from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
-from tests.federated_runs.consortium.study import command, ended, summary_in
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
 from tests.releases.archives import folder_of, having
 from tests.releases.record_federated import JOIN, LISTEN, SITES
+from tests.training.federated.consortium.study import command, ended, summary_in
 from tests.waiting import wait_until
 
 

@@ -16,7 +16,7 @@ PATTERNS = (
     "docs/examples/*.py",
     "configs/**/README.md",
     "configs/*.py",
-    "disttrain/templates/files/*.py",
+    "disttrain/config/templates/files/*.py",
     "launchers/*.py",
 )
 OF_OLD_NAMES = ("changelog.md",)

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from disttrain.cli.comparing import pools
 from disttrain.compression.row_column import in_torch
-from disttrain.ray_support.cluster import Cluster
-from disttrain.tools.comparing import pools
+from disttrain.worlds.process.ray_cluster import Cluster
+from tests.cli.comparing.conftest import DIGITS, PoolInThisProcess, ended_with
 from tests.fake_cuda import FakeCuda
 from tests.fake_machine import machine
-from tests.tools.comparing.conftest import DIGITS, PoolInThisProcess, ended_with
 
 T4 = (7, 5)
 

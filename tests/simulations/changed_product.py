@@ -1,8 +1,8 @@
 """Changes to the product for the stream sanitizer's tests. Each runs in a case's own process, before its training."""
 
-from disttrain.driver.routes.base import GradientRoute
-from disttrain.driver.sharded.proof import ReductionProof
 from disttrain.integrations import meshes
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.hybrid.proof import ReductionProof
 from disttrain.worlds import side_stream
 from disttrain.worlds.side_stream import SideStream
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from disttrain.cli.comparing.rows import read_row
 from disttrain.config import load_config
-from disttrain.tools.comparing.rows import read_row
 from simulations.benchmarks import compressed_updates, first_steps, thin_links
 from simulations.shared.places import CONFIGS
 from simulations.shared.quickstart import STEPS

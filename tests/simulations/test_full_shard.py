@@ -15,8 +15,8 @@ from simulations.benchmarks.full_shard import losses, thin_shards, weight_bits
 from simulations.benchmarks.full_shard.one_process import HOSTS, FullShardInOneProcess
 from simulations.benchmarks.full_shard.trainings import ALONE, DDP, Training, gather_, train
 from simulations.shared.places import ROOT
-from tests.full_shard.loops import INPUTS, Habits, Loop, Model, on_hosts_of
-from tests.tools.emulation.emulated import needs_root
+from tests.cli.emulation.emulated import needs_root
+from tests.routes.full_shard.loops import INPUTS, Habits, Loop, Model, on_hosts_of
 
 STEPS = 5
 HABITS = Habits(width=96, dtypes=(torch.bfloat16, torch.float32))

@@ -228,7 +228,7 @@ def test_under_co2_a_gpu_passes_over_the_whole_model_only_to_add_what_its_host_h
         return sum(work.memory_bytes for name, work in counts.by_place.items() if name.startswith(places)) / model_bytes
 
     assert 1 < passes("strategies/", "core/products.py") < 3, "checks, norms and the outer step take an eighth each"
-    assert 6 <= passes("compression/vector_parts.py", "core/tensors.py") < 7.5, "two sums, and the copies of its parts"
+    assert 6 <= passes("compression/means/vector_parts.py", "core/tensors.py") < 7.5, "two sums, and the copies of its parts"
     assert counts.bytes_by("nccl", between_hosts=False) == pytest.approx((2 + 2) * 7 / 8 * model_bytes, rel=0.05)
 
 

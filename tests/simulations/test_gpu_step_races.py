@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import disttrain.driver
-from disttrain.driver.routes.base import GradientRoute
+from disttrain.routes.base import GradientRoute
 from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, Shapes, sanitize, tables
 from simulations.benchmarks.gpu_step.__main__ import main
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
@@ -225,7 +225,7 @@ def test_a_route_has_no_race(name, tmp_path):
     assert not check.races, tables.races_table(check)
     assert set((tmp_path / "routes").read_text().split()) == set(classes.split())
     if "FSDPRoute" in classes or "ShardsInTheStep" in classes:
-        assert any(place.startswith("driver/sharded/proof.py") for place in check.places)
+        assert any(place.startswith("routes/hybrid/proof.py") for place in check.places)
 
 
 def test_every_route_of_the_product_has_a_case():

@@ -8,9 +8,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from disttrain.tools.planning.messages import temporary_bytes
-from disttrain.tools.programs.exchanges import SwitchableDDP, SwitchableFSDP
-from disttrain.tools.programs.trial import STRATEGIES
+from disttrain.cli.planning.messages import temporary_bytes
+from disttrain.programs.unedited.trial import STRATEGIES
+from disttrain.routes.switching import SwitchableDDP, SwitchableFSDP
 from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, measure, model as stand_in, training
 from simulations.benchmarks.gpu_step.__main__ import main
 from simulations.benchmarks.gpu_step.allocator import MIB

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.compression import EF14, EF21, EF21SGDM, BlockTopK, EControl, Identity, NoFeedback, TopK
 from disttrain.driver.attachment import attach
-from disttrain.driver.routes import gradient_jobs
+from disttrain.routes import gradient_jobs
 from disttrain.strategies import DDPConfig
 from disttrain.worlds import TorchWorld
 from tests.compression.drive import compressed

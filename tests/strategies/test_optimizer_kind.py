@@ -7,13 +7,13 @@ import torch
 import torch.distributed as dist
 from torch import nn, optim
 
+from disttrain.cli.planning.choice import built_in_like
 from disttrain.driver.attachment import attach
 from disttrain.optim import ImportedOptimizerConfig
 from disttrain.optim.several import SeveralOptimizers
 from disttrain.strategies import AutoConfig, DDPConfig, ThinLinkConfig
 from disttrain.strategies.optimizer_kind import OptimizerKind, Steps
 from disttrain.strategies.roles import round_engine_of
-from disttrain.tools.planning.choice import built_in_like
 from disttrain.worlds import StackedWorld
 from tests.strategies.loops import engine_of
 

@@ -13,11 +13,11 @@ from unittest.mock import patch
 import pytest
 
 from disttrain.cli import main
+from disttrain.cli.emulation.network import check_machine
 from disttrain.core.errors import UserError
 from disttrain.hub.private.owner import invite
 from disttrain.strategies import Strategy, strategies
 from disttrain.strategies.roles import Rounds, rounds_of
-from disttrain.tools.emulation.network import check_machine
 from tests.hub.private.conftest import study as study
 from tests.hub.private.sites import coordinator as coordinator, started
 from tests.integrations.broken_sites import noise

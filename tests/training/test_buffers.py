@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain.config.batches import expect_samples
 from disttrain.config.schema import TrainingConfig
 from disttrain.core.errors import UserError
 from disttrain.driver.model_state.buffers import RECALIBRATION_BATCHES, settle_buffers
-from disttrain.training.worker.assembly import expect_samples
 from disttrain.worlds import StackedWorld
 
 WORKERS = 3

@@ -18,13 +18,13 @@ import disttrain
 from disttrain.config import load_config
 from disttrain.core.errors import UserError
 from disttrain.training.worker.handshake import meet, shared_settings
-from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.process import waiting
 from disttrain.worlds.process.key_value_stores import default_store
 from disttrain.worlds.process.network import Route
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, connect_hosts, own_address
 from disttrain.worlds.process.sharding import divide
+from disttrain.worlds.traffic import compiling
 from tests.training.small_run import train, write_config
 from tests.waiting import wait_until
 

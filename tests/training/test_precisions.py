@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from disttrain import Run
+from disttrain.cli.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.config import load_config
 from disttrain.config.precision import Precision
 from disttrain.driver.counters import RunClock
-from disttrain.tools.selftest.problem import loss_of, network, samples, weights_of
 from disttrain.training.builtin_loop.precision import precision_line, safe_precision
 from disttrain.training.worker.handshake import shared_settings
 from disttrain.worlds.process.rank_info import RankInfo

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 
 from disttrain.config import ConfigError, load_config
-from disttrain.driver.sharded import building
+from disttrain.routes.fsdp2 import building
 from disttrain.strategies.auto.strategy import Auto
 from disttrain.strategies.thin_link.strategy import ThinLink
 from disttrain.training.checkpoint import store

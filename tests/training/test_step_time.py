@@ -5,8 +5,8 @@ import weakref
 
 import pytest
 
+from disttrain.cli.planning.trial import Trial
 from disttrain.config import load_config
-from disttrain.tools.planning.trial import Trial
 from disttrain.worlds.world import CPU
 from tests.training.small_run import write_config
 

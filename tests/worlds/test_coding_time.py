@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from disttrain.worlds import compression_time
-from disttrain.worlds.compression_time import CompressionTime
+from disttrain.worlds import traffic as compression_time
+from disttrain.worlds.traffic import CompressionTime
 from disttrain.worlds.world import CPU
 
 

@@ -121,7 +121,7 @@ def in_many_trials(world):
     scripts = TorchWorld(dist.new_group()).group
     threads = set(threading.enumerate())
     groups = []
-    with patch("disttrain.worlds.job_queue.IDLE_SECONDS", 600), patch("disttrain.worlds.process.waiting.WARN_AFTER_SECONDS", 6e3):
+    with patch("disttrain.worlds.in_flight.IDLE_SECONDS", 600), patch("disttrain.worlds.process.waiting.WARN_AFTER_SECONDS", 6e3):
         for _ in range(3):
             trains_and_drops_a_model()
             wait_until(lambda: gc.collect() == 0 and set(threading.enumerate()) <= threads, seconds=20)

@@ -54,8 +54,8 @@ def plan(
             those of a single host under training.sharding=fsdp, and hosts of strategy.group_size if that is set.
         zero: Plans for a program that trains under this stage of DeepSpeed's ZeRO. It needs --devices.
     """
-    preload("disttrain.tools.planning")
-    from disttrain.tools.planning.command import load_config_or_model, plan
+    preload("disttrain.cli.planning")
+    from disttrain.cli.planning.command import load_config_or_model, plan
 
     if zero is not None:
         overrides = (*overrides, "training.sharding=full")
@@ -105,9 +105,9 @@ def compare(
         json: Print all figures as one JSON object.
     """
     began = time.monotonic()
-    preload("disttrain.tools.comparing.command")
+    preload("disttrain.cli.comparing.command")
+    from disttrain.cli.comparing.command import CompareOptions, compare
     from disttrain.config import load_config
-    from disttrain.tools.comparing.command import CompareOptions, compare
 
     options = CompareOptions(
         workers, link, latency, step_time, row or (), steps, keep_rate, seeds, budget, jobs, ray, output, json
@@ -174,11 +174,11 @@ def federated(
         repeat: The owner's folder of a real run. Each simulated round has the sites that have counted there.
     """
     from disttrain.config import load_config
-    from disttrain.federated_runs.simulated.run import FederatedRun, check, site_paths
-    from disttrain.federated_runs.simulated.sites import SitesRun
+    from disttrain.training.federated.simulated.run import FederatedRun, check, site_paths
+    from disttrain.training.federated.simulated.sites import SitesRun
 
     if hub is not None:
-        from disttrain.federated_runs.consortium.owner_command import own
+        from disttrain.training.federated.consortium.owner_command import own
 
         if workers or repeat:
             raise UserError("--workers and --repeat are for simulations, and --hub is for real sites: leave out one of them")
@@ -204,8 +204,8 @@ def _has_no_server(path: str, overrides: Sequence[str]) -> bool:
 
 
 def _between_hosts(path: str, overrides: Sequence[str], workers: int | None) -> int:
-    from disttrain.federated_runs.simulated.member_start import config_of_process
-    from disttrain.federated_runs.simulated.run import FederatedRun, check
+    from disttrain.training.federated.simulated.member_start import config_of_process
+    from disttrain.training.federated.simulated.run import FederatedRun, check
     from disttrain.worlds.process.rank_info import RankInfo
 
     info = RankInfo.from_environment()

@@ -12,7 +12,7 @@ from disttrain.core.errors import users_mistakes
 
 
 def _own_or_example(kind: type, tokens: Sequence[Token]) -> str:
-    from disttrain.templates import own_or_example
+    from disttrain.config.templates import own_or_example
 
     return own_or_example(tokens[0].value)
 

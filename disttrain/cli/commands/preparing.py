@@ -21,7 +21,7 @@ def init(name: Annotated[str, Parameter(name="NAME")], /) -> None:
             configs: a folder with a config for each strategy and optimizer. launchers: a folder with files for Slurm, Kubernetes,
             MPI, Ray and systemd.
     """
-    from disttrain.templates import write_template
+    from disttrain.config.templates import write_template
 
     write_template(name, Path())
 
@@ -37,10 +37,10 @@ def doctor(*, json: bool = False, gpu: bool = False) -> int:
         gpu: Instead, make short runs on this machine's GPU, and compare each with the CPU. This takes a few minutes.
     """
     if gpu:
-        from disttrain.tools.selftest.running import self_test
+        from disttrain.cli.selftest.running import self_test
 
         return self_test(json)
-    from disttrain.tools.doctor import doctor
+    from disttrain.cli.doctor import doctor
 
     return doctor(json)
 

@@ -23,7 +23,7 @@ def merge(*runs: Run, output: OptionalOutput = None, step: Step | None = None, b
         step: The step of one run's checkpoint. Default: the newest that is whole.
         buffers: What becomes of running statistics. Default: the run's strategy.buffers.
     """
-    from disttrain.tools.merging import merge_runs
+    from disttrain.cli.merging import merge_runs
 
     merge_runs(runs, output, step, buffers)
 
@@ -47,8 +47,8 @@ def evaluate(
         samples: Use at most so many, evenly spread. Default: all of FILE.
         json: Print one JSON object.
     """
-    preload("disttrain.tools.evaluating")
-    from disttrain.tools.evaluating import evaluate
+    preload("disttrain.cli.evaluating")
+    from disttrain.cli.evaluating import evaluate
 
     if file is not None and re.match(r"[a-z_][\w.]*=", file) and not Path(file).exists():
         overrides = (file, *overrides)
@@ -70,7 +70,7 @@ def export(
         adapter: Write a LoRA run's adapter alone, for peft. It is small, and names its base.
         plm: Write a PLM in its published layout, for llama.cpp. Without it, a PLM becomes a DeepSeek-V2, for transformers.
     """
-    from disttrain.tools.exporting import export_run
+    from disttrain.cli.exporting import export_run
 
     export_run(run, output, adapter, plm)
 

@@ -103,7 +103,7 @@ def attach(
             then one site of that run.
         name: The name under which that run knows this host. Default: its working folder and its own name.
     """
-    from disttrain.tools.attaching.command import run
+    from disttrain.programs.attaching.command import run
 
     return run(command, join, name)
 
@@ -121,7 +121,7 @@ def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool 
     Args:
         json: Print the figures as one JSON object.
     """
-    from disttrain.tools.profiling.command import profile
+    from disttrain.programs.profiling.command import profile
 
     return profile(command, json)
 
@@ -181,10 +181,10 @@ def emulate(
         events: A YAML file of what happens during the run.
     """
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # or torch warns of each address that no name server knows
-    preload("disttrain.tools.emulation.command")
+    preload("disttrain.cli.emulation.command")
+    from disttrain.cli.emulation.command import Emulation, check_config, check_options, command_of, settings
+    from disttrain.cli.emulation.network import check_machine, isolated
     from disttrain.recording.run_folder import RunFolder
-    from disttrain.tools.emulation.command import Emulation, check_config, check_options, command_of, settings
-    from disttrain.tools.emulation.network import check_machine, isolated
 
     links, timeline = check_options(workers, bandwidth, events)
     if path.endswith(".py"):

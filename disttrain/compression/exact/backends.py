@@ -14,7 +14,7 @@ from disttrain.compression.row_column.on_gpu import SWITCH, summary_of, why_unav
 from disttrain.compression.row_column.start_check import KernelMismatch
 from disttrain.compression.vector_passes import is_on_cpu
 from disttrain.core.log import logger
-from disttrain.worlds.compression_time import compiling
+from disttrain.worlds.traffic import compiling
 
 CHANGING_SHARES = (0.004, 0.04, 0.2, 0.0, 0.9)
 """For the check, a block has each of these shares of changed entries, and so each depth occurs. A plain block follows."""

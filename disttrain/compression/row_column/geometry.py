@@ -25,7 +25,7 @@ ROW_OF_A_VECTOR = 256
 """The length of the rows in which such a vector is read."""
 TILE_HEIGHTS = (8, 16, 32, 64, 128)
 TILE_WIDTHS = (32, 64, 128, 256)
-"""The usual sides of a tile of `tiles/`, which is encoded as one row block. Kernels also take any other height."""
+"""The usual sides of a tile of `compression/messages/`, which is encoded as one row block. Kernels also take any other height."""
 TILES_STATUS_BYTES = 16
 """With so many status bytes, a payload of usual tiles is a multiple of the 16 bytes that nccl copies at a time."""
 

@@ -16,7 +16,7 @@ from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.launches import DTYPES, add_decoded_, copy_rows, decode_rows_, encode, encode_rows
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
-from disttrain.worlds.compression_time import compiling
+from disttrain.worlds.traffic import compiling
 
 __all__ = ["add_decoded_", "copy_rows", "decode_rows_", "encode", "encode_rows", "prepare", "supports", "supports_rows"]
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.consensus import is_averaged
-from disttrain.driver.model_state.buffer_broadcast import RARELY, BufferWatch, is_rarely_due, kind_of
+from disttrain.routes.ddp.buffer_broadcast import RARELY, BufferWatch, is_rarely_due, kind_of
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.worlds.world import CPU, InFlight, World
 

@@ -8,11 +8,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.core.parameters import Layout
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.copies import merge_average
 from disttrain.strategies.base import Strategy, buffer_policy
@@ -26,11 +24,6 @@ NO_MORE_PARAMETERS = "an elastic run cannot train more parameters later: let all
 
 Take = Callable[[Callable[[], Tensor]], None]
 """The driver's ``take``, which writes a vector into the parameters."""
-
-
-def vector_without_memory(layout: Layout, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Returns a tensor ``[1, d]`` that gives only shape, dtype and device. Its one entry is NaN, so that a use shows."""
-    return torch.full((1, 1), torch.nan, dtype=dtype, device=device).expand(1, layout.d)
 
 
 class ModelWeights:

@@ -4,10 +4,9 @@ That serves the strategies that only average gradients. Loads, writes, views and
 under torch's DDP. `in_vector.py` has the subclass for all other strategies.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from functools import reduce
-from operator import is_
 from typing import Any
 
 import torch
@@ -22,13 +21,14 @@ from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.core.parameters import CONVERTED_LATE, Layout, alignment_of, check_alike, lay_out, move
 from disttrain.core.versions import migration
-from disttrain.driver.inner_ddp import ignored_by
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.fused_strides import match_strides
 from disttrain.driver.model_state.rounding import in_16_bits
 from disttrain.driver.model_state.state_dicts import preserving_state_dicts
-from disttrain.driver.model_state.weights import ModelWeights, vector_without_memory
+from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.optim.several import members_of
+from disttrain.routes.ddp.inner import ignored_by
+from disttrain.routes.parameters import ExtraParameters, has_sparse_gradients, is_trained, vector_without_memory
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds.drift import Drift, replicated_state
@@ -45,37 +45,11 @@ def named_parameters(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Pa
     return named
 
 
-def is_trained(parameter: Tensor) -> bool:
-    """Returns whether an optimizer would move a parameter. A script may hand it gradients that backward has not computed."""
-    return parameter.requires_grad or parameter.grad is not None
-
-
-class ExtraParameters:
-    """Finds the parameters of an optimizer that are not among the ``known`` ones. The check is cheap enough for every step."""
-
-    def __init__(self, optimizer: Optimizer, known: Iterable[Tensor]) -> None:
-        self._optimizer = optimizer
-        self._known = {id(parameter): parameter for parameter in known}
-        self._held: list[nn.Parameter] = []
-        self._others: list[nn.Parameter] = []
-
-    def trained(self) -> list[nn.Parameter]:
-        held = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
-        if len(held) != len(self._held) or not all(map(is_, held, self._held)):  # a new head may take the old one's place
-            self._held = held
-            self._others = [parameter for parameter in held if id(parameter) not in self._known]
-        return [parameter for parameter in self._others if is_trained(parameter)]
-
-
 def add_groups(optimizer: Optimizer, groups: list[list[str]], named: dict[str, nn.Parameter]) -> None:
     """Adds the parameter groups of a saved optimizer that ``optimizer`` lacks. ``groups`` lists their parameters by name."""
     has_names = "param_names" in optimizer.param_groups[0]
     for names in groups[len(optimizer.param_groups) :]:
         optimizer.add_param_group({"params": [(name, named[name]) if has_names else named[name] for name in names]})
-
-
-def has_sparse_gradients(module: nn.Module) -> bool:
-    return any(part.sparse for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag))
 
 
 class WholeWeights(ModelWeights):

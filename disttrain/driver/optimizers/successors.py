@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
-from disttrain.driver.optimizers.steps import stepped_ids, watch_steps
+from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
 
 MOST_UNSEEN = 8
 """A run that cannot follow another optimizer stops at this step of it in a row. A script may rightly make a few."""

@@ -9,16 +9,13 @@ from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
-from disttrain.driver.collectives import timing
 from disttrain.driver.model_state.in_vector import WeightsInVector
 from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.optim import MatrixOptimizer
+from disttrain.routes.collectives import TIMED_OR_SILENT, timing
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import logs_for_host
-
-TIMED_OR_SILENT = ("torch.optim.", "disttrain.")
-"""The packages whose optimizers send nothing for a whole model, or time it themselves."""
 
 
 class OptimizerTraffic:

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from torch import Tensor
 
 from disttrain.driver.sharded.division import Division
-from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
+from disttrain.driver.sharded.shard_states import StateOfShards
 from disttrain.driver.sharded.state import DividedState, SavedStates, States
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import DelegatesGradients, StateLayout
 

@@ -26,23 +26,25 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
+from disttrain.core.parameters import lay_out
 from disttrain.core.versions import ATTACH_STATE, migration
 from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.copies import OptimizerCopies, merge_copies
 from disttrain.driver.model_state.loading import Written
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
 from disttrain.driver.roll_call import RollCall
-from disttrain.driver.routes.base import GradientRoute
 from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.delegated_state import StateWithADelegate
-from disttrain.driver.sharded.model import ShardVector
-from disttrain.driver.sharded.own_shards import OwnShards, StateOfShards
 from disttrain.driver.sharded.part import ShardedPart, begin_on_a_part
 from disttrain.driver.sharded.routing import route_for_shards
+from disttrain.driver.sharded.shard_states import StateOfShards
 from disttrain.driver.sharded.state import DividedState, SavedStates
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.optim.several import members_of
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.fsdp2.model import ShardedModel
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.anywhere import runs_anywhere
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.restoring import rearrange
@@ -58,6 +60,20 @@ LOADED_INTO_SHARDS = (
     "weights were loaded in the middle of a run of sharded workers, which do not send each other whole models: "
     "load them before the first step, or after the last"
 )
+
+
+class ShardVector:
+    """Presents this process's shards of a ``model`` as one vector, for the code that serves whole models."""
+
+    def __init__(self, model: ShardedModel) -> None:
+        self._model = model
+        self.parameters = model.trained
+        self.layout = lay_out(list(zip(model.trained, model.shards, strict=True)))
+
+    @property
+    def x(self) -> Tensor:
+        """A new copy of the shards, ``[1, d]``."""
+        return torch.cat([shard.flatten() for shard in self._model.shards])[None]
 
 
 class ExchangedWeights(ShardedWeights):

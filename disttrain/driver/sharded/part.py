@@ -17,8 +17,8 @@ from disttrain.core.parameters import Fragment, Layout, ParameterSlice, alignmen
 from disttrain.core.products import lengths
 from disttrain.core.wrapping import replaced
 from disttrain.driver.sharded.division import Division
-from disttrain.driver.sharded.model import ShardedModel
-from disttrain.driver.sharded.own_shards import OwnShards
+from disttrain.routes.fsdp2.model import ShardedModel
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.every_step import GradientConfig

@@ -10,19 +10,18 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
-from disttrain.driver.accelerators import refuse_other_accelerators
-from disttrain.driver.graph_capture import refuse_compiled_autograd
-from disttrain.driver.routes.base import GradientRoute
-from disttrain.driver.routes.chosen import ChosenRoute
-from disttrain.driver.routes.delayed import DelayedRoute
-from disttrain.driver.routes.in_step import StepRoute
-from disttrain.driver.sharded.hybrid import ReplicaSwitch
-from disttrain.driver.sharded.own_all_reduce import OwnAllReduce
-from disttrain.driver.sharded.own_shards import OwnShards
+from disttrain.driver.in_step.chosen import ChosenRoute
+from disttrain.driver.in_step.delayed import DelayedRoute
+from disttrain.driver.in_step.route import StepRoute
 from disttrain.driver.sharded.part import ShardedPart, own_shards_of
-from disttrain.driver.sharded.proof import ReductionProof
-from disttrain.driver.sharded.shard_gradients import FSDPRoute, ShardsInTheStep
 from disttrain.driver.sharded.trial_steps import ShardedTrialSteps, TrialStepsOfShards
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.hybrid.own_all_reduce import OwnAllReduce
+from disttrain.routes.hybrid.own_shards import OwnShards
+from disttrain.routes.hybrid.proof import ReductionProof
+from disttrain.routes.hybrid.replicas import ReplicaSwitch
+from disttrain.routes.hybrid.route import FSDPRoute, ShardsInTheStep
+from disttrain.routes.refusals import refuse_compiled_autograd, refuse_other_accelerators
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.every_step import DDP
 from disttrain.strategies.roles import DelegatesGradients, delays_gradients

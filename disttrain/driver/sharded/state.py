@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.parameters import Fragment
 from disttrain.driver.sharded.division import Division
 from disttrain.strategies.base import Strategy
@@ -28,7 +28,7 @@ States = Mapping[str, Tensor]
 SavedStates = Mapping[str, Sequence[Tensor]]
 """What the processes of a worker have saved under each name, in their order."""
 SPREAD_SERVER_ERROR = f"{SERVER_ERROR}_spread"
-"""The name under which `own_shards.py` saves a server error.
+"""The name under which `shard_states.py` saves a server error.
 
 It is spread: zeros stand for the other hosts' slices, so that the error has the gradient's size.
 """
@@ -134,7 +134,7 @@ class DividedState:
         """Does nothing, because these :meth:`parameter_states` are views of the states."""
 
     def server_errors(self, saved: SavedStates) -> dict[str, Tensor]:
-        """Returns the spread server errors of this process's parameters; empty unless `own_shards.py` has ``saved`` them."""
+        """Returns the spread server errors of this process's parameters; empty unless `shard_states.py` has ``saved`` them."""
         names = {param.name: state_name(SPREAD_SERVER_ERROR, param.name) for param in self._strategy.layout.params}
         return {name: torch.cat(list(saved[key]), dim=1) for name, key in names.items() if key in saved}
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.routes.trial_steps import Named, TrialSteps
-from disttrain.driver.sharded.model import ShardedModel
+from disttrain.driver.in_step.trial_steps import Named, TrialSteps
 from disttrain.driver.sharded.part import ShardedPart
+from disttrain.routes.fsdp2.model import ShardedModel
 from disttrain.strategies.base import Strategy
 
 

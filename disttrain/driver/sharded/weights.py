@@ -19,8 +19,8 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import lay_out
 from disttrain.driver.model_state.buffers import merge_buffers
 from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS, ModelWeights, Take
-from disttrain.driver.sharded.model import ShardedModel
 from disttrain.driver.sharded.state import SavedStates
+from disttrain.routes.fsdp2.model import ShardedModel
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER
 from disttrain.worlds.sharded_world import ShardedWorld

@@ -7,7 +7,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.sharded.own_shards import OwnShards
 from disttrain.driver.sharded.part import ShardedPart
 from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.elastic_runs.driver.balancer import ElasticBalancer
@@ -19,6 +18,7 @@ from disttrain.elastic_runs.driver.ticks import Ticks
 from disttrain.elastic_runs.driver.weights import ElasticWeights
 from disttrain.elastic_runs.worlds.elastic_world import hub_of
 from disttrain.elastic_runs.worlds.gathering_world import sampled_indices
+from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.sharded_world import ShardedWorld
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.consensus import is_averaged, merge
-from disttrain.driver.model_state.buffer_broadcast import BufferWatch, locations_of_buffers
 from disttrain.driver.model_state.buffer_rounds import overwrite
+from disttrain.routes.ddp.buffer_broadcast import BufferWatch, locations_of_buffers
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.same_start import MOST_RATIO

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
+from disttrain.core.waits import Cause
 from disttrain.driver.optimizers.learning_rates import WARM_UP_STEPS
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.elastic_runs.driver.bucket_bill import BucketBill
@@ -35,7 +36,6 @@ from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.timeline import Head, Jump, Step, TimelineFile
 from disttrain.strategies.roles import rounds_of, steps_late
 from disttrain.worlds.packing import unpack
-from disttrain.worlds.waits import Cause
 from disttrain.worlds.world import CPU
 
 SILENCES_TO_AGREE = 2

@@ -33,6 +33,7 @@ from typing import NamedTuple
 import torch
 
 from disttrain.core.log import logger
+from disttrain.core.waits import Cause
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.speeds import SHORTEST_STEP
 from disttrain.elastic_runs.driver.status import PiggybackedStatus
@@ -41,7 +42,6 @@ from disttrain.elastic_runs.worlds.round_lane import RoundJob
 from disttrain.recording.timeline import TimelineFile
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import ToleratesLateRounds, rounds_of
-from disttrain.worlds.waits import Cause
 from disttrain.worlds.world import CPU, World
 
 MOST_STEPS_ALONE = 1000

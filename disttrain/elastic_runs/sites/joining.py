@@ -7,13 +7,13 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain.core.errors import UserError, users_mistakes
+from disttrain.elastic_runs.privacy.guard import Privacy
 from disttrain.elastic_runs.sites.shuffling import reseed_samplers
 from disttrain.elastic_runs.sites.site import AttachedSite
 from disttrain.hub.site_names import check_name
 from disttrain.integrations.handle import Handle, Training
 from disttrain.integrations.membership import Membership
 from disttrain.integrations.request import Request
-from disttrain.privacy.guard import Privacy
 from disttrain.strategies import OneByteConfig, StrategyConfig
 
 

@@ -1,4 +1,4 @@
-"""Lets plain loops with the same data and the same seeds shuffle differently. `trainers/site_seeds.py` does so for Trainers."""
+"""Lets plain loops with the same data and the same seeds shuffle differently. `site_seeds.py` does so for Trainers."""
 
 import gc
 

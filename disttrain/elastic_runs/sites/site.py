@@ -28,7 +28,6 @@ from disttrain.core.parameters import exchange_device
 from disttrain.core.random import seed_of
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.inner_ddp import ignored_by
 from disttrain.driver.model_state.copies import merge_average
 from disttrain.elastic_runs.driver.account import ElasticAccount, account_for, elastic_of, member_of
 from disttrain.elastic_runs.driver.member import ElasticMember, SiteDiverged, TooLate
@@ -44,6 +43,7 @@ from disttrain.integrations.beginning import connect
 from disttrain.integrations.request import Request
 from disttrain.integrations.shard_groups import part_of
 from disttrain.integrations.unwrapping import unwrap
+from disttrain.routes.ddp.inner import ignored_by
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import counted_steps
 from disttrain.worlds import World

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from disttrain.core.dtensors import gathered, is_sharded, shard_of
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.handshake import run_and_share
 from disttrain.optim import Muon
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.worlds import StackedWorld, TorchWorld, World
 from disttrain.worlds.model_part import ModelPart
+from disttrain.worlds.process.introduction import run_and_share
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.core.waits import Cause
 from disttrain.elastic_runs.worlds.gathering_world import GatheringWorld
 from disttrain.hub.averaging.coordinator_mean import codec_spec_of
 from disttrain.hub.protocol.guards import Guard, Payload
@@ -24,7 +25,6 @@ from disttrain.worlds.lane_rules import LaneError
 from disttrain.worlds.messages import NO_FRAGMENT, Message, Update
 from disttrain.worlds.pipelined_lane import PipelinedJob, PipelinedLane
 from disttrain.worlds.torch_world import raw
-from disttrain.worlds.waits import Cause
 from disttrain.worlds.world import CPU, InFlight
 
 

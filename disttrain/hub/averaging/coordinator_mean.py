@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.codecs import (
+from disttrain.compression.means.codecs import (
     Encoded,
     Runs,
     VectorRun,

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from disttrain.core.log import logger
+from disttrain.core.waits import Cause
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.connection import POLLS_PER_SILENCE
 from disttrain.hub.protocol.guards import Payload
@@ -20,7 +21,6 @@ from disttrain.hub.protocol.polling import PollSchedule
 from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys
 from disttrain.hub.protocol.run_state import RunState
 from disttrain.hub.store.base import Damaged
-from disttrain.worlds.waits import Cause
 
 POLLS_BEFORE_SUSPECTING = 2
 """After this many quiet polls, a silence is logged, or a spare coordinator takes over.

@@ -8,6 +8,7 @@ from functools import partial
 
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
+from disttrain.core.waits import Cause
 from disttrain.hub.protocol import cleanup, disk_space, guards, rules
 from disttrain.hub.protocol.announcements import RoundAnnouncer
 from disttrain.hub.protocol.cleanup import clean_up, forget_side_channel_exchange
@@ -29,7 +30,6 @@ from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys, StreamPoo
 from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.protocol.worker_round import OutOfStep, WorkerRound
 from disttrain.hub.store.base import Damaged
-from disttrain.worlds.waits import Cause
 
 ROUNDS_TO_GAIN = 8
 """A worker that has replayed this many rounds without reducing its lag asks the others to wait for it."""

@@ -23,7 +23,7 @@
     figures/R-DIGEST            PrivateMetrics in a private run, the sites' metrics that record R leaves out
 
 ``hub/averaging/robust_means.py`` adds ``averaging/``, `results.py` the result of a private run, and a federated run the objects
-of ``federated_runs/consortium/messages.py``.
+of ``training/federated/consortium/messages.py``.
 In a private run, what a site writes into start/, recipe/ and snapshot/R/ has from/W/ before its last part.
 """
 
@@ -198,7 +198,8 @@ class Progress(WireMessage):
     is_long: bool = False
     """Whether the delta has the steps of several rounds: see ``strategies/backlog.py``."""
     has_changed: bool = False
-    """Whether the worker's work has changed, or it has lost its EF21 or EControl estimate: see ``compression/estimates.py``."""
+    """Whether the worker's work has changed, or it has lost its EF21 or EControl estimate: see
+    ``compression/feedback/estimates.py``."""
     may_be_late: bool = False
     """Whether the next delta has this one's work too, if the round closes without it."""
     span: NonNegativeInt = 0
@@ -212,7 +213,7 @@ class Progress(WireMessage):
     rates: tuple[FiniteFloat, ...] | None = None
     """The next step's learning rates and momenta, if the payload is a gradient: see ``driver/optimizers/learning_rates.py``."""
     clip_norm: Annotated[FiniteFloat, Field(gt=0)] | None = None
-    """The norm to which the worker's loop would have clipped this gradient: see ``driver/routes/loops_clipping.py``."""
+    """The norm to which the worker's loop would have clipped this gradient: see ``driver/in_step/loops_clipping.py``."""
     validation: Validation | None = None
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from disttrain.core.log import logger
+from disttrain.core.waits import Cause
 from disttrain.hub.protocol import rules
 from disttrain.hub.protocol.arrivals import RoundArrivals
 from disttrain.hub.protocol.connection import POLLS_PER_SILENCE, Cancelled, Forgotten
@@ -28,7 +29,6 @@ from disttrain.hub.protocol.polling import PollSchedule
 from disttrain.hub.protocol.round_keys import ClosingTerms, RoundKeys
 from disttrain.hub.protocol.run_state import RunState, heartbeat_name_of
 from disttrain.hub.store.base import Damaged
-from disttrain.worlds.waits import Cause
 
 POLLS_BEFORE_PROPOSING = 2
 """The number of times that a worker polls a bucket for another worker's record, before it proposes its own."""

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from disttrain.core.errors import UserError
 from disttrain.core.formatting import counted_things, readable_bytes, readable_seconds
-from disttrain.driver.summary import label_in, worker_rows
+from disttrain.core.summary import label_in, worker_rows
 from disttrain.recording.report import figures
 from disttrain.recording.report.contributors import contributor_figures
 from disttrain.recording.report.figures import COLOURS

@@ -11,9 +11,9 @@ from math import ceil
 from typing import NamedTuple
 
 from disttrain.compression import CompactEF14
-from disttrain.compression.compressed_mean import CompressedMeanConfig
-from disttrain.compression.grouped_mean import Packing, packing_for
-from disttrain.compression.tiles.plan import message_entries, message_sizes
+from disttrain.compression.means.compressed_mean import CompressedMeanConfig
+from disttrain.compression.means.grouped_mean import Packing, packing_for
+from disttrain.compression.messages.plan import message_entries, message_sizes
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.strategies import delayed
 from disttrain.strategies.auto import gpu_costs

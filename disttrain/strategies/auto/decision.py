@@ -16,7 +16,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.means.compressed_mean import CompressedMean
 from disttrain.core.parameters import Layout
 from disttrain.strategies.auto.gradients import Gradients
 from disttrain.strategies.auto.measuring import SECOND, LinkSpeed

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from disttrain.compression.grouped_mean import group_wire_bytes
+from disttrain.compression.means.grouped_mean import group_wire_bytes
 from disttrain.core.parameters import Layout
 from disttrain.strategies.auto.compressing import Senders, compressing_seconds, messages_of
 from disttrain.strategies.auto.gradients import CONFIGS, SHARES, Gradients

@@ -24,8 +24,8 @@ from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression import Compressor, Int8, PowerSGD, Variance
-from disttrain.compression.compressed_mean import draw_keys
 from disttrain.compression.contract import check_contract
+from disttrain.compression.means.compressed_mean import draw_keys
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import strategies
 from disttrain.strategies.gossip.communication import SometimesConfig

@@ -21,7 +21,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from disttrain.compression.vector_parts import SentParts, Uncut, VectorParts
+from disttrain.compression.means.vector_parts import SentParts, Uncut, VectorParts
 from disttrain.core.parameters import Layout
 from disttrain.strategies.base import MERGED, StrategyConfig, share_of_ddp
 from disttrain.strategies.gossip.communication import (

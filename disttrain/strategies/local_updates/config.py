@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 from pydantic import Field
 
 from disttrain.compression import Compressor, Identity
-from disttrain.compression.compressed_mean import CompressedMeanConfig
+from disttrain.compression.means.compressed_mean import CompressedMeanConfig
 from disttrain.strategies.base import StrategyConfig
 from disttrain.strategies.in_groups import needs_of_groups
 from disttrain.strategies.local_updates.outer_step import OuterStep

@@ -31,9 +31,9 @@ import torch
 from torch import Tensor
 
 from disttrain.compression import EF14
-from disttrain.compression.compressed_mean import CompressedMean
-from disttrain.compression.grouped_mean import stacking_for
-from disttrain.compression.vector_parts import SentParts, Uncut, VectorParts
+from disttrain.compression.means.compressed_mean import CompressedMean
+from disttrain.compression.means.grouped_mean import stacking_for
+from disttrain.compression.means.vector_parts import SentParts, Uncut, VectorParts
 from disttrain.compression.vector_passes import fresh_zeros, in_chunks
 from disttrain.core import random
 from disttrain.core.parameters import Layout

@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.compression import EF14, LowBit, ScaledSign
-from disttrain.compression.compressed_mean import CompressedMean
+from disttrain.compression.means.compressed_mean import CompressedMean
 from disttrain.compression.vector_passes import chunks
 from disttrain.core.parameters import Layout
 from disttrain.optim import Muon

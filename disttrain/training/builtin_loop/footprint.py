@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 from disttrain.core.dtensors import is_sharded, shard_of
 from disttrain.core.formatting import readable_bytes
-from disttrain.driver.sharded.building import blocks_of
+from disttrain.routes.fsdp2.building import blocks_of
 from disttrain.strategies.base import Strategy
 
 KEPT_BYTES = 4

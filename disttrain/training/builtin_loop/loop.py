@@ -11,8 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain.config.batches import expect_samples
 from disttrain.core.errors import users_mistakes
 from disttrain.core.quantities import format_duration
+from disttrain.core.tensors import to_device
 from disttrain.driver.model_function import refuse_other_function
 from disttrain.driver.model_state.buffers import choice_of
 from disttrain.elastic_runs.driver.account import member_of
@@ -30,9 +32,8 @@ from disttrain.training.builtin_loop.emulated_compute import EmulatedObjective, 
 from disttrain.training.builtin_loop.footprint import memory_line
 from disttrain.training.builtin_loop.passes import Loss
 from disttrain.training.builtin_loop.precision import precision_line, safe_precision
-from disttrain.training.builtin_loop.reading import BatchReader, slot_of, to_device
+from disttrain.training.builtin_loop.reading import BatchReader, slot_of
 from disttrain.training.builtin_loop.validation import validate
-from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import data_metadata, refuse_other_data
 from disttrain.training.worker.own_data import OwnOrder, count_by_samples
 from disttrain.training.worker.session import Session

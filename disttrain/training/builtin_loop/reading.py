@@ -6,13 +6,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from disttrain.config.schema import TrainingConfig
+from disttrain.config.batches import slot_among
+from disttrain.core.tensors import to_device
 from disttrain.driver.balance.allocation import Row
 from disttrain.tasks.data import Dataset, Order
 from disttrain.tasks.data.base import Task
 from disttrain.tasks.objectives.base import Objective
 from disttrain.tasks.objectives.logits import units_in
-from disttrain.training.builtin_loop.passes import Pass, batch_groups, loss_factors, passes_of, weigher
+from disttrain.tasks.passes import Pass, batch_groups, loss_factors, passes_of, weigher
 from disttrain.training.worker.own_data import OwnOrder
 from disttrain.training.worker.session import Session
 
@@ -75,21 +76,3 @@ class BatchReader:
 def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Tensor:
     world = session.world
     return slot_among(order, session.config.training, world.size, world.lacks_founders, steps_made, worker)
-
-
-def slot_among(
-    order: Order, training: TrainingConfig, founders: int, lacks_founders: bool, steps_made: int, worker: int
-) -> Tensor:
-    """Returns the sample indices of a worker's equal share of a step. The ``founders`` are the workers that started the run.
-
-    A newcomer to an elastic run reads a founder's part of the data, from where that founder would be after the run's last step.
-    Once a founder is lost, workers rotate through the parts step by step, so that its part of the data is still trained on.
-    """
-    later, place = divmod(worker, founders)
-    if lacks_founders:
-        place = (place + steps_made) % founders
-    return order.batch(steps_made + later * training.steps, training.batch_size, torch.tensor([place], device="cpu"))[0]
-
-
-def to_device(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
-    return batch[0].to(device, non_blocking=True), batch[1].to(device, non_blocking=True)

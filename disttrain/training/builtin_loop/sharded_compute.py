@@ -16,7 +16,7 @@ from disttrain.config.precision import Precision
 from disttrain.core.errors import UserError
 from disttrain.core.random import seed_model
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.sharded.building import build_sharded
+from disttrain.routes.fsdp2.building import build_sharded
 from disttrain.tasks.data.base import Corpus, Task
 from disttrain.tasks.objectives.base import Objective
 from disttrain.training.builtin_loop.compute import AddPass, Batch, Compute, loss_of

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from disttrain.core.summary import site_losses_text
+from disttrain.core.tensors import to_device
 from disttrain.driver.balance.allocation import divide
-from disttrain.driver.summary import site_losses_text
 from disttrain.elastic_runs.driver.account import ElasticAccount
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.tasks.data import Dataset
 from disttrain.tasks.objectives.base import Objective
-from disttrain.training.builtin_loop.reading import to_device
 from disttrain.training.worker.session import Session
 from disttrain.worlds.weighing import rank_ordered_mean
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from disttrain.compression.feedback_states import is_expendable, without_errors
+from disttrain.compression.feedback.states import is_expendable, without_errors
 from disttrain.config import difference
 from disttrain.config.load import with_defaults
 from disttrain.core.errors import UserError

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain.compression.feedback_states import without_errors
-from disttrain.compression.reducers import SERVER_ERROR
+from disttrain.compression.feedback.states import without_errors
+from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.dtensors import as_shard, is_sharded, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import before_loading, left_out, sha256_of_base, verify_base_hash

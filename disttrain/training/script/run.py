@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_config
+from disttrain.config.batches import expect_samples
 from disttrain.config.load import OWN_SECTIONS, SCRIPT_MARKER
 from disttrain.config.precision import Precision
 from disttrain.core.dtensors import is_sharded
@@ -35,7 +36,6 @@ from disttrain.training.builtin_loop.validation import sum_over_sites
 from disttrain.training.script.batches import ScriptBatches
 from disttrain.training.script.iterable_data import EveryNth
 from disttrain.training.script.sharded_batches import check_data, own_batches
-from disttrain.training.worker.assembly import expect_samples
 from disttrain.training.worker.handshake import refuse_other_length
 from disttrain.training.worker.own_data import count_by_samples
 from disttrain.training.worker.session import Session

@@ -15,10 +15,6 @@ from typing import Any
 from disttrain.config import RunConfig
 from disttrain.core.errors import UserError
 from disttrain.core.settings.paths import by_dotted_key
-from disttrain.driver.handshake import (
-    introduce,
-    run_and_share,
-)
 from disttrain.driver.model_function import tokenizer_hashes
 from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
 from disttrain.elastic_runs.worlds.entering import start_elastic_world
@@ -28,6 +24,7 @@ from disttrain.tasks.data.chat import read_template
 from disttrain.tasks.data.tokenizer_files import BYTES, template_and_vocabulary
 from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences, refuse_other_versions
+from disttrain.worlds.process.introduction import introduce, run_and_share
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import choose_device, start_cpu, start_world
 

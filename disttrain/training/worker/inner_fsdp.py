@@ -29,12 +29,12 @@ from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.weights import ModelWeights, Take
-from disttrain.driver.routes.base import GradientRoute
-from disttrain.driver.sharded import building
 from disttrain.driver.sharded.constraints import ShardConstraints
-from disttrain.driver.sharded.counting import count_exchanges
-from disttrain.driver.sharded.unused import reduce_unused_parameters
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
+from disttrain.routes.base import GradientRoute
+from disttrain.routes.fsdp2 import building
+from disttrain.routes.fsdp2.counting import count_exchanges
+from disttrain.routes.fsdp2.unused import reduce_unused_parameters
 from disttrain.strategies.local_updates.engine import LocalUpdates
 from disttrain.strategies.local_updates.fragments import Fragment
 from disttrain.strategies.roles import rounds_of

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.config import RunConfig
+from disttrain.config.batches import batch_rules
 from disttrain.config.precision import Precision
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import sha256_of
@@ -31,7 +32,6 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.training.builtin_loop.passes import PassSize
 from disttrain.training.checkpoint.state import KeptObjects
 from disttrain.training.checkpoint.stopping import Stopping
-from disttrain.training.worker.assembly import batch_rules
 from disttrain.training.worker.checkpoints import Checkpoints
 from disttrain.training.worker.handshake import Handshake
 from disttrain.training.worker.process import WorkerProcess

@@ -10,11 +10,11 @@ from typing import Any
 
 from disttrain.config import RunConfig, load_config
 from disttrain.core.errors import UserError
-from disttrain.driver.handshake import run_and_share
 from disttrain.recording.run_folder import RunFolder
 from disttrain.strategies import AutoConfig, DDPConfig
 from disttrain.training.checkpoint.store import CheckpointError, CheckpointStore
 from disttrain.training.worker.handshake import Handshake
+from disttrain.worlds.process.introduction import run_and_share
 
 
 def check_files(config: RunConfig) -> None:

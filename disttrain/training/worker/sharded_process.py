@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain.config import RunConfig
+from disttrain.config.batches import local_batch_norms, refuse_single_samples
 from disttrain.config.precision import Precision
 from disttrain.core.admission import admit
 from disttrain.core.dtensors import fsdp_modules_of, is_sharded
@@ -18,18 +19,18 @@ from disttrain.core.hashes import sha256_of
 from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
 from disttrain.driver.attachment import Attachment
-from disttrain.driver.full_shard.one_mesh import route_for_one_mesh
-from disttrain.driver.full_shard.route import FullShardRoute
-from disttrain.driver.handshake import compare_optimizers, introduce
-from disttrain.driver.program_traffic import ProgramTraffic
-from disttrain.driver.sharded.building import shard
+from disttrain.driver.optimizers.comparison import compare_optimizers
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
-from disttrain.driver.sharded.model import own_row, start_from_one_model
 from disttrain.driver.sharded.part import part_for
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.elastic_runs.driver.attachment import attach_to_shards
 from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.recording.run_folder import RunFolder
+from disttrain.routes.fsdp2.building import shard
+from disttrain.routes.fsdp2.model import own_row, start_from_one_model
+from disttrain.routes.full_shard.one_mesh import route_for_one_mesh
+from disttrain.routes.full_shard.route import FullShardRoute
+from disttrain.routes.program_traffic import ProgramTraffic
 from disttrain.strategies import DDPConfig, Strategy
 from disttrain.strategies.optimizer_kind import is_known
 from disttrain.training.builtin_loop.compute import Compute
@@ -37,11 +38,11 @@ from disttrain.training.builtin_loop.sharded_compute import ShardedCompute
 from disttrain.training.checkpoint.shards import FollowersStore, ShardedState
 from disttrain.training.checkpoint.state import KeptObjects, TrainingState
 from disttrain.training.checkpoint.stopping import Stopping
-from disttrain.training.worker.assembly import local_batch_norms, refuse_single_samples
 from disttrain.training.worker.handshake import Handshake, meet, refuse_other_settings
 from disttrain.training.worker.process import WorkerProcess
 from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences
+from disttrain.worlds.process.introduction import introduce
 from disttrain.worlds.process.memory import has_room_for_heaps
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.sharding import divide, new_mesh

@@ -2,7 +2,7 @@
 
 A collective does not show who is missing. So each worker that has waited for a while increments a counter in the launcher's
 store. Workers whose counters stand still are not waiting, or cannot reach the store: the others wait for them.
-`driver/handshake.py` starts a :class:`WaitWatch` when training begins.
+`routes/handshake.py` starts a :class:`WaitWatch` when training begins.
 """
 
 import threading
@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from disttrain.core.log import logger
 from disttrain.worlds import TorchWorld
-from disttrain.worlds.compression_time import compiling
 from disttrain.worlds.process.key_value_stores import PrefixStore, default_store
+from disttrain.worlds.traffic import compiling
 
 WARN_AFTER_SECONDS = 10.0
 """The length of a wait after which a worker logs a warning."""

@@ -21,7 +21,7 @@ from typing import Any
 
 import psutil
 
-from disttrain.tools.emulation.network import isolated
+from disttrain.cli.emulation.network import isolated
 from simulations.benchmarks.beside_flower import cnn, task
 from simulations.benchmarks.beside_flower.task import Setting
 from simulations.benchmarks.beside_flower.with_disttrain import Disttrain

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from statistics import fmean, stdev
 
-from disttrain.tools.comparing.results import share_of_gain
+from disttrain.cli.comparing.results import share_of_gain
 from simulations.benchmarks.four_tasks.study import Study
 from simulations.benchmarks.four_tasks.training import ALONE, DDP, Task
 from simulations.shared.gain import share_with_range, with_scale

@@ -19,7 +19,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from disttrain.tools.emulation.network import INTERFACE, Network, check_machine, isolated, parse_link
+from disttrain.cli.emulation.network import INTERFACE, Network, check_machine, isolated, parse_link
 from disttrain.worlds.process.shutdown import STOP_SIGNALS, leave
 
 MASTER = "10.77.0.1"

@@ -17,8 +17,8 @@ from transformers import LlamaConfig, LlamaForCausalLM, TrainerCallback
 
 from simulations.benchmarks.full_shard.fsdp_program import tell
 from tests.integrations.hosts import TEXT, tokenizer
-from tests.zero.with_deepspeed.on_cpus import let_trainers_take_cpus_for_gpus
-from tests.zero.with_deepspeed.trainers import config_of
+from tests.routes.deepspeed.with_deepspeed.on_cpus import let_trainers_take_cpus_for_gpus
+from tests.routes.deepspeed.with_deepspeed.trainers import config_of
 
 ITERATIONS = 10
 

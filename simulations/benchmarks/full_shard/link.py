@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
 
-from disttrain.tools.emulation.network import Network
+from disttrain.cli.emulation.network import Network
 from simulations.benchmarks.full_shard.emulated_hosts import FAST, Measured, measure, torchrun, with_hosts
 from simulations.benchmarks.full_shard.pretraining import pretrained
 from simulations.shared.gain import more_steps

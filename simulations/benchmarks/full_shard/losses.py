@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import torch
 
-from disttrain.tools.comparing.results import share_of_gain
+from disttrain.cli.comparing.results import share_of_gain
 from simulations.benchmarks.four_tasks.study import NotMeasured, Study
 from simulations.benchmarks.four_tasks.tables import share_with_error
 from simulations.benchmarks.four_tasks.training import Outcome

@@ -13,9 +13,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from disttrain.compression.base import ceil_div
+from disttrain.compression.messages.shards import ShardRange, plan_messages
+from disttrain.routes.shard_exchange.exchange import compression_of_gradients
 from disttrain.strategies import QuantizedConfig
-from disttrain.strategies.full_shard.exchange import compression_of_gradients
-from disttrain.strategies.full_shard.messages import ShardRange, plan_messages
 
 HOSTS = 2
 BLOCK_NAME = re.compile(r"\b(blocks|layers)\.\d+")

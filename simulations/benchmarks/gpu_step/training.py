@@ -155,9 +155,9 @@ def _in_the_drivers_ddp(
 ) -> nn.Module:
     """Starts the driver as a config's run does. ``attach`` has no such way, so this one needs the product's inner names."""
     from disttrain.driver.attachment import attach
-    from disttrain.driver.handshake import introduce
     from disttrain.integrations.beginning import connect
     from disttrain.integrations.choice import chosen
+    from disttrain.worlds.process.introduction import introduce
 
     world = connect(module)
     introduce(world)
@@ -174,12 +174,12 @@ def _hook_into(model: nn.Module, case: Case, settings: dict[str, Any], scaler: t
     from disttrain.integrations.choice import chosen
 
     if case.full_shard:
-        from disttrain.driver.full_shard.route import route_for_a_full_shard
+        from disttrain.routes.full_shard.route import route_for_a_full_shard
         from disttrain.worlds.traffic import Traffic
 
         route_for_a_full_shard(model, chosen(case.strategy, settings), Traffic())
         return
-    from disttrain.tools.programs.sharded_hook import hook_into_shards
+    from disttrain.routes.hybrid.beginning import hook_into_shards
 
     hook_into_shards(model, chosen(case.strategy, settings), _HOOKS)
 

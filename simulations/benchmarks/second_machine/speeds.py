@@ -2,12 +2,12 @@
 
 from statistics import fmean
 
+from disttrain.cli.comparing.results import share_of_gain
+from disttrain.cli.planning.choice import ForecastInputs, Worker, forecast_of_auto
 from disttrain.strategies.auto.choice import FIRST_STEPS
 from disttrain.strategies.auto.speedup import Speedup
 from disttrain.strategies.auto.strategy import Auto
 from disttrain.strategies.auto.timeline import Link
-from disttrain.tools.comparing.results import share_of_gain
-from disttrain.tools.planning.choice import ForecastInputs, Worker, forecast_of_auto
 from simulations.benchmarks.second_machine import methods
 from simulations.benchmarks.second_machine.study import Study
 from simulations.benchmarks.second_machine.tasks import Case

@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from disttrain.tools.comparing.results import share_of_gain
+from disttrain.cli.comparing.results import share_of_gain
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
 from simulations.benchmarks.second_machine.methods import GRADIENTS, LAYERS, QUANTIZED, THIN, THINNEST, TWO_BITS, WIDE, Method

@@ -7,7 +7,7 @@ from simulations.shared import small_pythia
 from simulations.shared.places import CONFIGS, ROOT
 from simulations.shared.python_functions import functions, write_rows
 
-TEMPLATE = ROOT / "disttrain" / "templates" / "files" / "finetune.yaml"
+TEMPLATE = ROOT / "disttrain" / "config" / "templates" / "files" / "finetune.yaml"
 FUNCTIONS = ROOT / "runs" / "second_machine" / "functions.jsonl"
 
 

@@ -5,11 +5,11 @@ import re
 import pytest
 import torch
 
+from disttrain.cli.selftest import coding
+from disttrain.cli.selftest.problem import Mismatch
 from disttrain.compression import row_column
 from disttrain.compression.row_column import on_gpu, triton_kernels
 from disttrain.compression.row_column.geometry import Geometry
-from disttrain.tools.selftest import coding
-from disttrain.tools.selftest.problem import Mismatch
 from tests.compression.with_triton.faults import with_a_fault
 from tests.fake_cuda import CUDA
 

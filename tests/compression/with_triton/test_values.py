@@ -5,13 +5,13 @@ import mmap
 import pytest
 import torch
 
+from disttrain.cli.planning.prediction import EventRecordingWorld
 from disttrain.compression.base import Recurrence
 from disttrain.compression.row_column import in_torch, launches, on_gpu, start_check
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
 from disttrain.compression.row_column.scattered import MOST_TENSORS, NO_ROW, ROW_BITS, ScatteredRows
 from disttrain.core.parameters import lay_out
 from disttrain.strategies import strategies
-from disttrain.tools.planning.prediction import EventRecordingWorld
 from tests.compression.drive import step
 from tests.compression.vectors import gaussian
 from tests.fake_cuda import CudaTensor

@@ -9,6 +9,7 @@ from torch import nn
 
 from disttrain.cli import main
 from disttrain.config import ConfigError, dump, load_config
+from disttrain.config.batches import batch_rules
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import ParameterVector
 from disttrain.driver.accounts import Account
@@ -23,8 +24,8 @@ from disttrain.recording.report.reading import RunRecord
 from disttrain.recording.run_folder import RunFolder
 from disttrain.recording.summary import summary_lines
 from disttrain.strategies import LocalConfig
-from disttrain.training.builtin_loop.passes import Backward, PassSize, passes_of
-from disttrain.training.worker.assembly import batch_rules
+from disttrain.tasks.passes import passes_of
+from disttrain.training.builtin_loop.passes import Backward, PassSize
 from disttrain.training.worker.results import Results
 from disttrain.worlds import StackedWorld
 from disttrain.worlds.process import memory

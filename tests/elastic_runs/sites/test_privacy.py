@@ -24,14 +24,14 @@ from torch.utils.data import DataLoader, TensorDataset
 import disttrain
 from disttrain.core.errors import UserError
 from disttrain.elastic_runs.driver.member import ElasticMember
+from disttrain.elastic_runs.privacy import guard as privacy
+from disttrain.elastic_runs.privacy.budget import Budget
 from disttrain.hub.private.owner import invite
 from disttrain.hub.private.store import PrivateStore
 from disttrain.hub.protocol.messages import Contribution
 from disttrain.integrations.choice import chosen
 from disttrain.integrations.request import Request
 from disttrain.launch import coordinator as coordinating
-from disttrain.privacy import guard as privacy
-from disttrain.privacy.budget import Budget
 from tests.hosts import ENVIRONMENT
 from tests.hub.private.conftest import study as study
 from tests.integrations.sites import loss_of, network

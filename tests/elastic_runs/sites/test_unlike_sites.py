@@ -17,8 +17,8 @@ from disttrain.elastic_runs.driver.member import TooLate
 from disttrain.elastic_runs.driver.schedulers import SchedulerCatchUp, advance
 from disttrain.elastic_runs.sites.site import CutOff
 from disttrain.hub.store.joining import new_line
-from disttrain.trainers.best_checkpoint import BestCheckpoint, ValidationHistory, best_of
-from disttrain.trainers.site_seeds import vary_sample_order
+from disttrain.programs.trainers.best_checkpoint import BestCheckpoint, ValidationHistory, best_of
+from disttrain.programs.trainers.site_seeds import vary_sample_order
 from tests.integrations.sites import STEPS, Site, line as line, together
 
 

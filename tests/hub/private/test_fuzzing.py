@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, strategies as st
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.codecs import VectorRun
+from disttrain.compression.means.codecs import VectorRun
 from disttrain.core.errors import UserError
 from disttrain.hub.averaging.coordinator_mean import can_average, codec_spec_for
 from disttrain.hub.private import keys

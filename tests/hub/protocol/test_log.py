@@ -94,7 +94,7 @@ def test_whatever_fails_all_apply_the_same_records_and_no_payload_twice_or_unsou
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 1)) for seed in range(10)])
 def test_whatever_a_hub_loses_besides_nobody_goes_on_with_another_model(seed, tmp_path, monkeypatch):
-    """The hub is put back to earlier times. `tests/federated_runs/consortium/test_lost_hub.py` does that with an owner."""
+    """The hub is put back to earlier times. `tests/training/federated/consortium/test_lost_hub.py` does that with an owner."""
     monkeypatch.setattr("os.fsync", lambda _: None)
     with closing(with_faults(seed, HubRun, folder=tmp_path)) as run:
         records = run.end()

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import QSGD, BlockTopK, Cast, Identity, Int8, PowerSGD, RandK, ScaledSign, TopK
-from disttrain.compression.compressed_mean import draw_keys
+from disttrain.compression.means.compressed_mean import draw_keys
 from disttrain.strategies import ChocoConfig, DPSGDConfig
 from disttrain.strategies.gossip.choco import Choco
 from disttrain.strategies.gossip.communication import AlwaysConfig, SometimesConfig, WindowConfig

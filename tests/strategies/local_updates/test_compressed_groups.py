@@ -7,8 +7,8 @@ from hypothesis import given, strategies as st
 from torch import nn
 
 from disttrain.compression import QSGD, Identity, NoFeedback, PowerSGD, RowColumn
-from disttrain.compression.grouped_mean import stacking_for
-from disttrain.compression.vector_parts import VectorParts
+from disttrain.compression.means.grouped_mean import stacking_for
+from disttrain.compression.means.vector_parts import VectorParts
 from disttrain.core.parameters import Layout, ParameterSlice, lay_out
 from disttrain.driver.attachment import attach
 from disttrain.strategies import CO2Config, DiLoCoConfig, RareGossipConfig, ThinLinkConfig

@@ -14,10 +14,10 @@ from disttrain.compression import Identity
 from disttrain.config import RunConfig
 from disttrain.config.schema import LaunchConfig, TrainingConfig
 from disttrain.core.errors import UserError
-from disttrain.driver.sharded import counting
-from disttrain.driver.sharded.building import blocks_of
 from disttrain.optim import AdamWConfig, COSMOSConfig, MuonConfig, SGDConfig, SOAPConfig
 from disttrain.recording.run_folder import read_metrics
+from disttrain.routes.fsdp2 import counting
+from disttrain.routes.fsdp2.building import blocks_of
 from disttrain.strategies import CO2Config, LocalSGDConfig, StreamingDiLoCoConfig, ThinLinkConfig
 from disttrain.tasks.models.gpt import Gpt
 from disttrain.tasks.models.transformer import Sizes

@@ -5,11 +5,11 @@ import json
 import pytest
 import torch
 
+from disttrain.cli.evaluating.samples import corpus_for
 from disttrain.config import dump, load_config
 from disttrain.config.load import STAMP
 from disttrain.recording.run_folder import RunFolder
 from disttrain.simulation.run import Simulation
-from disttrain.tools.evaluating.samples import corpus_for
 from disttrain.training.checkpoint.store import CheckpointStore, Snapshot
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.tasks.data.chats import sequences, write_lines

@@ -9,14 +9,14 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from disttrain.cli.evaluating import evaluate
+from disttrain.cli.exporting import export_run
 from disttrain.config import load_config
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import left_out, sha256_of_base
 from disttrain.recording.weights import export_weights, load_weights
 from disttrain.tasks.models import HuggingFaceConfig, Lora, four_bits
 from disttrain.tasks.objectives import Preference
-from disttrain.tools.evaluating import evaluate
-from disttrain.tools.exporting import export_run
 from disttrain.training.worker.handshake import shared_settings
 from disttrain.worlds.by_value import is_frozen
 from tests.launch.launchers import ROOT, Launched

@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from disttrain.cli.exporting import export_run
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import leave_out_frozen, left_out, sha256_of_base
 from disttrain.core.modules import train_only
@@ -13,7 +14,6 @@ from disttrain.recording.weights import export_weights, load_weights
 from disttrain.tasks.data.base import CERTAIN, UNSCORED
 from disttrain.tasks.models import HuggingFaceConfig, Lora, huggingface
 from disttrain.tasks.objectives import NextToken, Preference
-from disttrain.tools.exporting import export_run
 from tests.tasks.models.adapters import GPT2, TASK, TOKENS, build, trained, write_run
 from tests.tasks.models.pretrained import GENERATION, TEMPLATE, save_model
 

@@ -8,10 +8,10 @@ import torch
 from safetensors.torch import load_file
 
 from disttrain.cli import main
+from disttrain.cli.exporting import export_run
 from disttrain.core.errors import UserError
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.models import HuggingFaceConfig, Lora, PlmConfig
-from disttrain.tools.exporting import export_run
 from tests.tasks.models.adapters import TOKENS, trained, write_run
 from tests.tasks.models.published_plm import published as published
 

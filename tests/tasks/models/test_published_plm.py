@@ -4,12 +4,12 @@ import pytest
 import torch
 from pydantic import ValidationError
 
+from disttrain.cli.exporting import export_run
 from disttrain.core.errors import UserError
 from disttrain.core.frozen_base import leave_out_frozen
 from disttrain.core.modules import train_only
 from disttrain.tasks.data.base import TokenTask
 from disttrain.tasks.models import PlmConfig
-from disttrain.tools.exporting import export_run
 from tests.tasks.models.adapters import TOKENS, trained, write_run
 from tests.tasks.models.published_plm import published as published
 

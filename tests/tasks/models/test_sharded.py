@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError
-from disttrain.driver.sharded.building import build_sharded
+from disttrain.routes.fsdp2.building import build_sharded
 from disttrain.tasks.data.base import CERTAIN, UNSCORED, TokenTask
 from disttrain.tasks.models.gpt import GptConfig
 from disttrain.tasks.models.huggingface import HuggingFaceConfig
@@ -168,7 +168,7 @@ def test_a_model_may_fail_on_the_probe_of_its_logits_and_its_reference_keeps_its
 def test_a_large_model_without_blocks_is_named(holder, warns):
     from unittest.mock import patch
 
-    from disttrain.driver.sharded import building
+    from disttrain.routes.fsdp2 import building
 
     with torch.device("meta"), patch.object(building.logger, "warning") as warning:
         building._warn_if_mostly_whole(holder(nn.Linear(10_000, 10_000), nn.Linear(10_000, 10)))

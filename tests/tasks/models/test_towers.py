@@ -5,10 +5,10 @@ import json
 import pytest
 import torch
 
+from disttrain.cli.exporting import export_run
 from disttrain.config import load_config
 from disttrain.core import versions
 from disttrain.tasks.models import HuggingFaceConfig, Lora
-from disttrain.tools.exporting import export_run
 from tests.tasks.models.adapters import TASK, TOKENS, trained, write_run
 from tests.tasks.models.commands import command, summary, train_here
 from tests.tasks.models.pretrained import VOCABULARY, save_model, write_config

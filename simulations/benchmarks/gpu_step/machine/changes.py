@@ -15,12 +15,11 @@ from simulations.benchmarks.gpu_step.machine.tensors import memory_of
 
 
 def install(learning_rate: float) -> None:
-    if find_spec("disttrain.strategies.full_shard") is None or find_spec("disttrain.strategies.full_shard.changes") is None:
+    if find_spec("disttrain.routes.shard_exchange") is None or find_spec("disttrain.routes.shard_exchange.weights") is None:
         return  # the product of this checkout rounds the weights
     from disttrain.compression.exact.sizes import bits_at
-    from disttrain.strategies.full_shard.changes import WHOLE
-    from disttrain.strategies.full_shard.hosts import HostGroups
-    from disttrain.strategies.full_shard.weights import _Vector
+    from disttrain.routes.shard_exchange.hosts import HostGroups
+    from disttrain.routes.shard_exchange.weights import WHOLE, _Vector
 
     sizes: list[int] = []
     measure, gather_from_all = _Vector.measure, HostGroups.gather_from_all

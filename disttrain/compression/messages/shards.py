@@ -1,0 +1,292 @@
+"""Divides the rows of a full shard into messages for a compressor.
+
+The library's buffer has a row for each process, with that process's shards of some parameters, one after another. Under FSDP2,
+all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows differ. The messages of all rows have equal shapes
+all the same, so that one collective carries them, and one call compresses them. In a message, each ``Stack`` fuses many shards
+into one tensor for the compressor.
+
+A shard may have only a few rows of its matrix. Unlike columns would then share a tile's scales, and Adam would magnify the error
+of the small ones. So each shard gets tiles of its own height, if all rows have it and whole tiles fill its width. That costs a
+byte for each column of a shard. Other shards share one shape of tiles.
+
+The plan follows from the shapes alone. Saved error feedback is laid out by it, so a change to it changes the format of
+checkpoints.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import pairwise, zip_longest
+from math import gcd
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.compression.base import Cast, Compressor, Identity, ceil_div
+from disttrain.compression.messages.plan import columns_of, divided
+from disttrain.compression.messages.stacks import Segment, Stack
+from disttrain.compression.messages.tile_shapes import MatrixSize, TileShape, tile_shape_for
+from disttrain.compression.messages.tiles import JoinedTileStacks, TileStack
+from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
+from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.scattered import MOST_TENSORS
+from disttrain.core.batching import in_batches
+from disttrain.core.parameters import ParameterSlice
+from disttrain.worlds.parts import as_matrix
+
+MOST_ENTRIES = 2**25
+"""The limit for a message, over the rows of all hosts. It bounds the temporary memory for compressing."""
+ROW = ParameterSlice("row", (), 0)
+"""Stands for a whole row, of which each stack takes some ranges."""
+
+
+class Shard(NamedTuple):
+    """The ``numel`` entries that one process has of a parameter, including the library's padding."""
+
+    name: str
+    shape: tuple[int, ...]
+    """The whole parameter's."""
+    numel: int
+    dtype: torch.dtype
+    start: int = 0
+    """The index of the first entry in the flattened parameter. It matters only if the shard may begin inside a matrix's row."""
+
+
+RowOfShards = tuple[Shard, ...]
+
+
+class ShardRange(NamedTuple):
+    """The entries of a row that hold a shard. It has no name, so that a model's equal layers share a plan."""
+
+    offset: int
+    numel: int
+    shape: tuple[int, ...]
+    head: int
+    """The number of entries before the first whole row of the matrix."""
+
+    @classmethod
+    def of(cls, shard: Shard, offset: int) -> "ShardRange":
+        return cls(offset, shard.numel, shard.shape, min(shard.numel, -shard.start % (columns_of(shard.shape) or 1)))
+
+    @property
+    def num_tiled_rows(self) -> int:
+        """The number of whole rows, if those begin with the shard. A lone one is left out, because it needs 16 bits anyway."""
+        num_rows = self.numel // columns_of(self.shape)
+        return num_rows - 1 if num_rows % max(TILE_HEIGHTS) == 1 else num_rows
+
+    @property
+    def tiled_entries(self) -> int:
+        return self.num_tiled_rows * columns_of(self.shape)
+
+
+ShardRanges = tuple[ShardRange, ...]
+
+
+@dataclass(frozen=True)
+class StackPerHost:
+    """One stack for each host's row, all of one shape, so that one call compresses them."""
+
+    stacks: tuple[Stack, ...]
+    _joined_stacks: dict[tuple[int, ...], Stack | None] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.stacks[0].shape
+
+    @property
+    def geometries(self) -> list[Geometry]:
+        """The layouts of tiles that a GPU's kernels must support."""
+        return [stack.geometry for stack in self.stacks if isinstance(stack, TileStack)][:1]
+
+    def read(self, rows: Tensor, hosts: Sequence[int]) -> Tensor:
+        """Returns the stacks ``[L, entries]`` of ``rows [L, n]``, which are for these L ``hosts``. The result may be a view."""
+        if self._are_alike(hosts):
+            return self.stacks[hosts[0]].read({ROW.name: rows})
+        if (joined := self._joined(tuple(hosts))) is not None:
+            return joined.read({str(host): row for host, row in zip(hosts, rows.split(1), strict=True)}).view(len(hosts), -1)
+        return torch.cat([self.stacks[host].read({ROW.name: row}) for host, row in zip(hosts, rows.split(1), strict=True)])
+
+    def write(self, rows: Tensor, hosts: Sequence[int], stacks: Tensor) -> None:
+        """The reverse of :meth:`read`."""
+        if self._are_alike(hosts):
+            self.stacks[hosts[0]].write({ROW.name: rows}, stacks)
+            return
+        for host, row, stack in zip(hosts, rows.split(1), stacks.split(1), strict=True):
+            self.stacks[host].write({ROW.name: row}, stack)
+
+    def _joined(self, hosts: tuple[int, ...]) -> Stack | None:
+        """Returns one stack for rows that are named by their hosts; None unless all have tiles."""
+        if hosts not in self._joined_stacks:
+            members = [_of_a_host(stack, host) for host in hosts if isinstance(stack := self.stacks[host], TileStack)]
+            can_join = len(members) == len(hosts) and sum(len(each.segments) for each in members) <= MOST_TENSORS
+            self._joined_stacks[hosts] = JoinedTileStacks.of(members) if can_join else None
+        return self._joined_stacks[hosts]
+
+    def _are_alike(self, hosts: Sequence[int]) -> bool:
+        return all(self.stacks[host] is self.stacks[hosts[0]] for host in hosts)
+
+
+def _of_a_host(stack: TileStack, host: int) -> TileStack:
+    row = ParameterSlice(str(host), (), 0)
+    return TileStack(tuple(segment._replace(param=row) for segment in stack.segments), stack.shape, stack.columns, stack.bits)
+
+
+Message = list[StackPerHost]
+
+
+def plan_messages(rows: tuple[ShardRanges, ...], compressor: Compressor, fits_shards: bool = True) -> list[Message]:
+    """Returns the messages for some ranges of each host's row. Unless it ``fits_shards``, a message has one shape of tiles."""
+    most = max(1, MOST_ENTRIES // len(rows))
+    if isinstance(compressor, RowColumnInTiles):
+        return _in_tiles(rows, most, compressor.bits, fits_shards)
+    joins = isinstance(compressor, Cast | Identity)
+    per_host = [StackPerHost((stack,) * len(rows)) for stack in _by_parameter(rows, most, joins)]
+    return list(in_batches(per_host, lambda each: each.stacks[0].numel, most // 2))
+
+
+def _by_parameter(rows: Sequence[ShardRanges], most: int, joins: bool) -> Iterator[Stack]:
+    """Yields stacks for rows without gaps. Unless it ``joins`` them, no large parameter can drown a small one in its stack."""
+    borders = sorted({border for row in rows for each in row for border in (each.offset, each.offset + each.numel)})
+    matrices = {(each.offset, each.numel): as_matrix(each.shape)[1] for each in rows[0] if not each.head}
+    for first, last in pairwise([*borders[:1], *borders[-1:]] if joins else borders):
+        columns = 1 if joins else matrices.get((first, last - first), 1)
+        step = max(1, most // columns) * columns
+        for start in range(first, last, step):
+            numel = min(step, last - start)
+            shape = (numel // columns, columns) if columns > 1 and numel % columns == 0 else (numel,)
+            yield Stack((Segment(ROW, start, start + numel),), shape)
+
+
+class _Matrix(NamedTuple):
+    """Consecutive entries that one process has of a matrix. They begin at the matrix's first column."""
+
+    start: int
+    size: MatrixSize
+
+
+def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int, fits_shards: bool) -> list[Message]:
+    """Puts the matrices into tiles. What is too small for those travels with the last message, in 16 bits."""
+    distinct = list(dict.fromkeys(rows))
+    tiles = _own_tiles(distinct) if fits_shards else {}
+    fitted = [(each, tiles[each.offset]) for each in rows[0] if each.offset in tiles and each.numel]
+    messages = [[StackPerHost((stack,) * len(rows)) for stack in stacks] for stacks in _in_own_tiles(fitted, most, bits)]
+    last_rows = [Segment(ROW, each.offset + each.tiled_entries, each.offset + each.numel) for each, _ in fitted]
+    others = {row: tuple(each for each in row if each.offset not in tiles) for row in distinct}
+    by_message = {row: _matrices_by_message(others[row], most) for row in distinct}
+    small = {row: _small_segments(others[row]) + [each for each in last_rows if each.numel] for row in distinct}
+    for of_each_row in zip_longest(*by_message.values(), fillvalue=()):
+        tile = tile_shape_for([matrix.size for matrices in of_each_row for matrix in matrices], num_slices=1)
+        count = max(tile.count_for([matrix.size for matrix in matrices], 1) for matrices in of_each_row)
+        stacks = {}
+        for row, matrices in zip(distinct, of_each_row, strict=True):
+            stacks[row], ends = _tile_stack(matrices, tile, count, bits)
+            small[row] += ends
+        if count:
+            messages.append([StackPerHost(tuple(stacks[row] for row in rows))])
+    entries = max(sum(segment.numel for segment in segments) for segments in small.values())
+    if entries:
+        shared = cache(lambda segments: Stack(segments or (Segment(ROW, 0, 0),), (entries,)))  # so that equal ones are alike
+        flat = {row: shared(tuple(segments)) for row, segments in small.items()}
+        last = messages.pop() if messages else []
+        messages.append([*last, StackPerHost(tuple(flat[row] for row in rows))])
+    return messages
+
+
+def _own_tiles(rows: Sequence[ShardRanges]) -> dict[int, TileShape]:
+    """Returns the tile of each shard that gets its own, by the shard's offset.
+
+    A shard may begin inside a matrix's row. Its strips still have the same columns, as long as no tile's row spans two.
+    """
+    tiles = {}
+    for of_each_row in zip(*rows, strict=False):
+        first = of_each_row[0]
+        columns = columns_of(first.shape)
+        width = gcd(max(TILE_WIDTHS), columns, *(each.head for each in of_each_row))
+        is_in_all_rows = all(each._replace(head=first.head) == first for each in of_each_row)
+        if is_in_all_rows and 0 < columns <= first.numel and width in TILE_WIDTHS:
+            tiles[first.offset] = TileShape(_height_for(max(1, first.num_tiled_rows)), width)
+    return tiles
+
+
+def _height_for(num_rows: int) -> int:
+    """Returns a height that divides the rows, unless that would cost many more scales."""
+    highest = max(TILE_HEIGHTS)
+    heights = range(min(num_rows, highest), min(num_rows, highest // 2) - 1, -1)
+    return next((height for height in heights if num_rows % height == 0), highest)
+
+
+def _in_own_tiles(shards: Sequence[tuple[ShardRange, TileShape]], most: int, bits: int) -> Iterator[list[Stack]]:
+    """Yields each message's stacks, one for each shape of tiles."""
+    message: dict[TileShape, list[_Matrix]] = {}
+    room = most
+    for tile, (start, (entries, columns)) in sorted(_whole_tiles(shards)):
+        row_block = tile.height * columns
+        while entries:
+            if message and (room < row_block or len(message.get(tile, ())) == MOST_TENSORS):
+                yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+                message = {}
+                room = most
+            taken = min(entries, max(1, room // row_block) * row_block)
+            message.setdefault(tile, []).append(_Matrix(start, MatrixSize(taken, columns)))
+            start += taken
+            entries -= taken
+            room -= taken
+    if message:
+        yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+
+
+def _whole_tiles(shards: Sequence[tuple[ShardRange, TileShape]]) -> Iterator[tuple[TileShape, _Matrix]]:
+    """Yields matrices that fill their tiles. The rows that a shard's tiles leave over get lower ones."""
+    for shard, tile in shards:
+        columns = columns_of(shard.shape)
+        rest = shard.tiled_entries % (tile.height * columns)
+        border = shard.tiled_entries - rest
+        yield tile, _Matrix(shard.offset, MatrixSize(border, columns))
+        if rest:
+            yield tile._replace(height=rest // columns), _Matrix(shard.offset + border, MatrixSize(rest, columns))
+
+
+def _full_stack(matrices: Sequence[_Matrix], tile: TileShape, bits: int) -> Stack:
+    return _tile_stack(matrices, tile, tile.count_for([matrix.size for matrix in matrices], 1), bits)[0]
+
+
+def _small_segments(row: ShardRanges) -> list[Segment]:
+    sizes = [each.head if columns_of(each.shape) else each.numel for each in row]
+    return [Segment(ROW, each.offset, each.offset + size) for each, size in zip(row, sizes, strict=True) if size]
+
+
+def _matrices_by_message(row: ShardRanges, most: int) -> list[Sequence[_Matrix]]:
+    large = [each for each in row if columns_of(each.shape) and each.numel > each.head]
+    params = [ParameterSlice(str(each.offset), (each.numel - each.head,), each.offset + each.head) for each in large]
+    columns = {param.name: columns_of(each.shape) for param, each in zip(params, large, strict=True)}
+    entries = sum(param.numel for param in params)
+    if not entries:
+        return []
+    count = ceil_div(entries, most)
+    messages = divided(params, columns, [ceil_div(entries, count)] * count, most)
+    return [
+        [_Matrix(each.param.offset + each.start, MatrixSize(each.numel, columns[each.param.name])) for each in segments]
+        for segments in messages
+    ]
+
+
+def _tile_stack(matrices: Sequence[_Matrix], tile: TileShape, count: int, bits: int) -> tuple[Stack, list[Segment]]:
+    """Returns ``count`` tiles with some matrices, and the matrices' ends that are shorter than a tile's row."""
+    segments = []
+    columns = []
+    ends = []
+    for start, size in matrices:
+        border = start + size.entries - size.entries % tile.width
+        if border > start:
+            segments.append(Segment(ROW, start, border))
+            columns.append(size.columns)
+        if border < start + size.entries:
+            ends.append(Segment(ROW, border, start + size.entries))
+    if not segments:
+        return Stack((Segment(ROW, 0, 0),), (count, *tile)), ends
+    return TileStack(tuple(segments), (count, *tile), tuple(columns), bits), ends
+
+
+Planner = Callable[[tuple[ShardRanges, ...], Compressor, bool], list[Message]]
+"""Does what :func:`plan_messages` does, with a cache."""

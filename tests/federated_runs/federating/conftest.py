@@ -1,1 +1,0 @@
-from tests.federated_runs.federating.sites import sites as sites

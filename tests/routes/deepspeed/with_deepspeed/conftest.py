@@ -1,0 +1,22 @@
+import multiprocessing
+
+import pytest
+
+
+@pytest.fixture(scope="session")
+def server():
+    """The kit's server, which has imported DeepSpeed too."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(
+        ["tests.routes.deepspeed.with_deepspeed.on_cpus", "tests.preloaded", "tests.preloaded_trainers"]
+    )
+    first = context.Process(target=int)
+    first.start()
+    first.join()
+    return context
+
+
+@pytest.fixture
+def kept():
+    """DeepSpeed remembers its process groups, so no worker gets a second case."""
+    return None

@@ -1,0 +1,65 @@
+"""A pass that is recorded as a CUDA graph is refused wherever its replays would leave disttrain out."""
+
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import disttrain
+from disttrain.core.errors import UserError
+from disttrain.programs.unedited.trial import ProgramTrial
+from disttrain.routes.hybrid.beginning import hook_into_shards
+from disttrain.strategies import QuantizedConfig
+from disttrain.worlds.process.sharding import hybrid_mesh
+from tests.routes.full_shard.loops import QUANTIZED, Loop, on_hosts_of
+
+CURE = "disable_cuda_graphs"
+
+
+@contextmanager
+def capturing():
+    with (
+        patch.object(torch.cuda, "is_initialized", lambda: True),
+        patch.object(torch.cuda, "is_current_stream_capturing", lambda: True),
+    ):
+        yield
+
+
+def refuses_after_a_warm_up(make_a_pass):
+    make_a_pass()
+    with capturing(), pytest.raises(UserError, match=CURE):
+        make_a_pass()
+
+
+def under_ddp(world):
+    model = DistributedDataParallel(nn.Linear(64, 64))
+    model.register_comm_hook(disttrain.CommHookState(model, "quantized"), disttrain.comm_hook)
+    refuses_after_a_warm_up(lambda: model(torch.ones(2, 64)).sum().backward())
+
+
+def on_a_hybrid_mesh(world):
+    model = fully_shard(nn.Linear(64, 64), mesh=hybrid_mesh(torch.device("cpu"), 1))
+    with ExitStack() as undo:
+        hook_into_shards(model, QuantizedConfig(), undo)
+        refuses_after_a_warm_up(lambda: model(torch.ones(2, 64)).sum().backward())
+
+
+def over_all_hosts(world):
+    on_hosts_of(1)
+    with Loop(QUANTIZED) as loop:
+        refuses_after_a_warm_up(lambda: loop.step(0))
+
+
+def in_a_trial(world):
+    trial = ProgramTrial(Path("results"), Path("ended"))
+    refuses_after_a_warm_up(lambda: trial.before_pass(nn.Linear(2, 2)))
+
+
+@pytest.mark.parametrize("case", [under_ddp, on_a_hybrid_mesh, over_all_hosts, in_a_trial])
+def test_a_captured_pass_is_refused_with_its_cure(workers, case):
+    workers(2, case)

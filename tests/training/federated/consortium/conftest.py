@@ -1,0 +1,2 @@
+from tests.hosts import internet as internet
+from tests.training.federated.consortium.study import study as study

@@ -1,0 +1,1 @@
+from tests.training.federated.federating.sites import sites as sites
