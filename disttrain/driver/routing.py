@@ -1,4 +1,4 @@
-"""Chooses the route of a whole model's gradients, and puts the model into torch's DDP if that route needs it.
+"""Gives a whole model DDP's route, or one that ends in the optimizer's step. It puts the model into DDP if that is needed.
 
 `sharded/routing.py` does the same for a sharded model.
 """
@@ -13,9 +13,11 @@ from disttrain.driver.in_step.route import StepRoute
 from disttrain.driver.in_step.trial_steps import TrialSteps
 from disttrain.driver.model_state.bucket_strides import agree_on_strides
 from disttrain.driver.model_state.whole import WholeWeights
-from disttrain.routes.base import GradientRoute
-from disttrain.routes.ddp.route import DDPRoute, in_ddp
-from disttrain.routes.ddp.wrapper import DDPWrapper, Wrapper, check_for_gradients, check_own_hook
+from disttrain.routes.base import Route, RouteSetup
+from disttrain.routes.choice import route_for
+from disttrain.routes.ddp.route import DDPRoute, check_for_gradients
+from disttrain.routes.ddp.wrapper import DDPWrapper, Wrapper, check_own_hook, in_ddp
+from disttrain.routes.step_gradients import StepGradients
 from disttrain.strategies.roles import DelegatesGradients, delays_gradients
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.world import World
@@ -23,7 +25,7 @@ from disttrain.worlds.world import World
 
 def route_for_a_whole_model(
     weights: WholeWeights, world: World, ddp: DistributedDataParallel | None, are_alike: bool
-) -> tuple[GradientRoute, Wrapper]:
+) -> tuple[Route, Wrapper]:
     """Returns the route, and the wrapper of the module. All workers must call it.
 
     ``ddp`` is the script's own, and ``are_alike`` says that the workers' modules are known to have the same strides.
@@ -36,19 +38,21 @@ def route_for_a_whole_model(
     if sends_in_backward and isinstance(world, TorchWorld):
         agree_on_strides(weights, world, ddp, are_alike)
         model = in_ddp(weights.module, strategy, world) if ddp is None else ddp
-        hook = DDPRoute(strategy, weights.parameters, model, weights.undo)
+        hook = route_for(model, RouteSetup.of(strategy))
+        assert isinstance(hook, DDPRoute)
+        weights.undo.callback(hook.close)
         model.register_comm_hook(None, hook.reduce)
-        return _with_the_choice_of_a_delay(hook, weights), DDPWrapper(model, weights, hook, is_ours=ddp is None)
-
-    wrapper = Wrapper(weights.module) if ddp is None else DDPWrapper(ddp, weights)
+        route = _with_the_choice_of_a_delay(hook, weights)
+        return route, DDPWrapper(model, strategy, weights.undo_conversions, weights.undo, hook, is_ours=ddp is None)
+    wrapper = Wrapper(weights.module) if ddp is None else DDPWrapper(ddp, strategy, weights.undo_conversions, weights.undo)
     if delays_gradients(strategy):
         return _delayed_route(weights, weights.undo), wrapper
     if world.elastic and strategy.gradients is not None:
-        return StepRoute(strategy, lambda: weights.parameters), wrapper
-    return GradientRoute(), wrapper
+        return StepRoute(strategy, StepGradients(strategy, lambda: weights.parameters)), wrapper
+    return Route(strategy.world), wrapper
 
 
-def _with_the_choice_of_a_delay(usual: GradientRoute, weights: WholeWeights) -> GradientRoute:
+def _with_the_choice_of_a_delay(usual: Route, weights: WholeWeights) -> Route:
     strategy = weights.strategy
     if not isinstance(strategy, DelegatesGradients):
         return usual
@@ -62,6 +66,6 @@ def _with_the_choice_of_a_delay(usual: GradientRoute, weights: WholeWeights) -> 
 
 def _delayed_route(weights: WholeWeights, undo: ExitStack) -> DelayedRoute:
     strategy = weights.strategy
-    in_step = StepRoute(strategy, lambda: weights.parameters)
+    in_step = StepRoute(strategy, StepGradients(strategy, lambda: weights.parameters))
     trials = TrialSteps(weights.module, strategy, lambda: weights.parameters, undo)
     return DelayedRoute(strategy, in_step, trials, [weights.module], list(weights.parameters.values()), undo)

@@ -45,7 +45,7 @@ from disttrain.driver.step_counts import StepCounts
 from disttrain.optim import MatrixOptimizer
 from disttrain.optim.base import refuse_closures
 from disttrain.optim.several import SeveralOptimizers, members_of
-from disttrain.routes.base import GradientRoute
+from disttrain.routes.base import Route
 from disttrain.routes.ddp.wrapper import Wrapper
 from disttrain.strategies.roles import ForwardOnly, rounds_of
 
@@ -89,7 +89,7 @@ class Stepping:
     merges_in_step: int | None = None
     """The step that ends with the merge, so that a script may save its model right after it, as under DDP."""
 
-    def __init__(self, weights: ModelWeights, route: GradientRoute, wrapper: Wrapper | None = None) -> None:
+    def __init__(self, weights: ModelWeights, route: Route, wrapper: Wrapper | None = None) -> None:
         self.weights = weights
         self.route = route
         self._wrapper = wrapper or Wrapper(weights.module)
@@ -149,6 +149,24 @@ class Stepping:
         return self._wrapper.is_in_join
 
     @property
+    def steps_made(self) -> int:
+        return self.counts.steps
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether this worker has not trained in the present step."""
+        return self.balancer.has_skipped
+
+    @property
+    def has_even_shares(self) -> bool:
+        """Whether all workers train on equally many samples in the next step."""
+        return self.balancer.row.is_even
+
+    def own_loss_factor(self, device: torch.device) -> Tensor | None:
+        """Returns the factor in this worker's gradients, such as its loss scale, if other workers may have another one."""
+        return self.scaling.factor(device) if self.scaling.has_own_factor else None
+
+    @property
     def averages_gradients_in_step(self) -> bool:
         """Whether gradients are exchanged in the optimizer's step. A worker then steps even if it has not trained."""
         return self.route.ends_in_the_step
@@ -189,7 +207,7 @@ class Stepping:
         self._step_hooks.close()
         with users_mistakes():
             self._hook_into(optimizer, None, wrappers)
-        self.route.follow_a_new_optimizer()
+        self.route.on_new_optimizer()
 
     def _hook_into(
         self, optimizer: Optimizer, multiplier: Callable[[int], float] | None, wrappers: Collection[Optimizer]
@@ -405,7 +423,7 @@ class Stepping:
     def _widen_if_needed(self, step: int) -> None:
         """Lets the strategy take in the parameters that the optimizer has begun to train, such as an unfrozen layer's."""
         if self.weights.widen_if_needed(step):
-            self.route.follow_new_parameters()
+            self.route.on_new_parameters()
 
     def _set_rates(self, may_warm_up: bool = True) -> None:
         """Sets the rates for this step. Workers that apply one mean must make the same step, so none has a warm-up of its own."""

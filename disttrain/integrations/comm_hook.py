@@ -5,36 +5,25 @@ It sees neither the optimizer nor the weights. So it serves only strategies whos
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain.core.admission import admit
-from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.errors import UserError
 from disttrain.core.versions import HOOK_STATE
-from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.integrations.choice import chosen
-from disttrain.routes.ddp.inner import check_ddp, ignored_by
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.ddp.route import DDPRoute
-from disttrain.routes.ddp.wrapper import check_for_gradients
-from disttrain.routes.handshake import handshake_for_attach
-from disttrain.routes.refusals import refuse_what_needs_an_optimizer
 from disttrain.strategies import StrategyConfig
-from disttrain.strategies.base import Strategy
 from disttrain.strategies.restoring import restore_states
 from disttrain.strategies.roles import HasArrangement
-from disttrain.worlds import TorchWorld
-from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU
-
-LossScale = Callable[[torch.device], Tensor | float]
-"""Returns the factor by which the present loss was multiplied."""
 
 
 class CommHookState:
@@ -69,14 +58,12 @@ class CommHookState:
         if not isinstance(model, DistributedDataParallel):
             raise UserError(f"CommHookState takes the DistributedDataParallel that gets the hook, not a {type(model).__name__}")
         config = strategy if isinstance(strategy, StrategyConfig) and not settings else chosen(strategy, settings)
-        refuse_what_needs_an_optimizer(config)
-        check_ddp(model)
-        admit(model.module, ignored_by(model), keeps_its_memory=True)
-        weights = _begin_strategy(model, config)
-        self.strategy = weights.strategy
-        self.hook = DDPRoute(self.strategy, weights.parameters, model)
+        route = route_for(model, RouteSetup(config))
+        assert isinstance(route, DDPRoute)
+        self.route = route
+        self.strategy = route.strategy
         if scaler is not None:
-            follow_the_scale(self.strategy, lambda device: scaler.scale(torch.ones((), device=device)))
+            route.set_loss_scale(lambda device: scaler.scale(torch.ones((), device=device)))
 
     @property
     def traffic(self) -> Traffic:
@@ -145,24 +132,4 @@ def comm_hook(state: CommHookState, bucket: dist.GradBucket) -> torch.futures.Fu
     """
     if not isinstance(state, CommHookState):
         raise UserError("comm_hook needs a CommHookState of this model. To resume, make a new one and call its load_state_dict()")
-    return state.hook.reduce(None, bucket)
-
-
-def follow_the_scale(strategy: Strategy, loss_scale: LossScale) -> None:
-    """Tells a strategy the loss scale, so that it can keep its error feedback unscaled. One without such state needs none."""
-    if strategy.local:
-        device = strategy.x.device
-        strategy.context.loss_scale = lambda: loss_scale(device)
-
-
-def _begin_strategy(ddp: DistributedDataParallel, config: StrategyConfig) -> WholeWeights:
-    """Begins a strategy among the workers of ``ddp``, whose weights stay in place."""
-    device = next(p.device for p in ddp.module.parameters() if p.requires_grad)
-    prepare_gloo(ddp.process_group)
-    world = TorchWorld(ddp.process_group, device=device)
-    handshake_for_attach(world, None, config, steps=None, seed=0)
-    with users_mistakes(f"strategy {config.name}: "):
-        config.check_world(world.size)
-        weights = WholeWeights(ddp.module, config.build(), world, ddp=ddp)
-        check_for_gradients(ddp.module, ddp, weights.strategy)
-    return weights
+    return state.route.reduce(None, bucket)

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.routes.ddp.inner import check_ddp, ignored_by
+from disttrain.routes.ddp import check_ddp, ignored_by
 
 WORTH_SAYING_BYTES = 1_000_000
 """A smaller broadcast gets no warning."""

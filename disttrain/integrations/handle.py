@@ -29,7 +29,7 @@ class Training:
         self.attached = account.attached
         self.world = account.world
         self.membership = membership or FixedMembership(account)
-        self._has_other_hosts = account.attached.route.baseline is not None
+        self._has_other_hosts = account.attached.route.replaces_collectives
         self.merged = False
         self.last: dict[str, Any] = {}
         self._summary: dict[str, Any] | None = None

@@ -8,11 +8,10 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
 from disttrain.driver.accounts import Account
-from disttrain.routes.account import BaselineTraffic, advice_entries, gain_entries
-from disttrain.routes.program_traffic import ProgramTraffic, ranks_nearby
+from disttrain.routes.account import RouteAccount
+from disttrain.routes.base import BaselineTraffic
 from disttrain.worlds.traffic import all_reduce_wire_bytes
 
 
@@ -79,22 +78,16 @@ class FixedMembership(Membership):
     def __init__(self, account: Account) -> None:
         self._account = account
         self._attached = account.attached
-        self._route = self._attached.route  # the driver drops it at the end
-        self._of_fsdp = self._route.baseline
-        self._has_others = account.world.size > 1 or self._of_fsdp is not None
-        if account.world.size > 1 and fsdp_modules_of(self._attached.module):
-            from disttrain.routes.hybrid.baseline import count_unattached_bytes  # whole models load no sharded code
-
-            self._of_fsdp = count_unattached_bytes(self._attached.module, self._attached.weights.undo)
-        self._program: ProgramTraffic | None = None
+        route = self._attached.route
+        self._has_others = account.world.size > 1 or route.replaces_collectives
+        self._routes = RouteAccount(account.name, account.world.traffic)
         if dist.is_initialized() and dist.get_world_size() > 1:
-            world = account.world
-            nearby = self._route.nearby
-            self._program = ProgramTraffic(world.traffic, nearby or ranks_nearby(world), 1 if nearby else world.shard_group.size)
+            self._routes.add(route)
+        self._is_under_fsdp = route.baseline is not None and not self._attached.weights.is_whole
         self._attached.weights.undo.enter_context(self.counting())
 
     def counting(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._program is None else self._program.counting()
+        return self._routes.counting()
 
     def data_part(self) -> tuple[int, int]:
         return self._attached.weights.data_part
@@ -126,21 +119,14 @@ class FixedMembership(Membership):
         account = self._account
         ratio = account.clock.ratio_of_this_start
         steps = summary["steps"] - account.first_step
-        if self._of_fsdp is None:
+        baseline = self._routes.baseline.times(1 / ratio)
+        if not self._is_under_fsdp:  # DDP sends in every step, also where the strategy does not, and perhaps in several passes
             entries = sum(each.numel() for each in self._attached.module.parameters() if each.requires_grad)
-            per_step = max(1.0, self._route.synced_passes / ratio / max(1, steps))  # DDP sends in each such pass
             cast_bytes = steps * all_reduce_wire_bytes(2 * entries, account.world.size)
+            per_step = max(1.0, baseline.cast_bytes / max(1, cast_bytes))
             baseline = BaselineTraffic(num_bytes=summary["ddp_wire_bytes"], cast_bytes=cast_bytes).times(per_step)
-        else:
-            baseline = self._of_fsdp.times(1 / ratio)
-        of_this_start = {} if self._program is None else self._program.sources
-        sources = {source: round(size / ratio) for source, size in of_this_start.items()}
-        gain = gain_entries(baseline, sources)
-        if self._attached.strategy.averages_gradients:
-            sent_bytes = summary.get("host_bytes", summary["wire_bytes"]) - sum(sources.values())
-            times = account.clock.exchange_times(round(steps * ratio))
-            gain |= advice_entries(account.name, round(sent_bytes * ratio), baseline.times(ratio), times)
-        return gain
+        times = account.clock.exchange_times(round(steps * ratio)) if self._attached.strategy.averages_gradients else None
+        return self._routes.gain(baseline, times, ratio)
 
     def closing_lines(self, step: int) -> Iterator[str]:
         balancer = self._attached.balancer

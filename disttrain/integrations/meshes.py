@@ -17,12 +17,13 @@ from disttrain.core.log import logger
 from disttrain.core.parameters import exchange_device
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.sharded.routing import route_for_one_mesh
 from disttrain.integrations.request import Request
 from disttrain.integrations.shard_groups import PlainFSDP, ShardedStarter, check_sharded, part_of
+from disttrain.routes.base import RouteSetup
 from disttrain.routes.fsdp2.model import mesh_of, refuse_other_parallelism
-from disttrain.routes.full_shard.one_mesh import route_for_one_mesh
 from disttrain.routes.handshake import handshake_for_attach
-from disttrain.routes.hybrid.beginning import meshes_of_all
+from disttrain.routes.hybrid.route import meshes_of_all
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig, keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
@@ -99,10 +100,12 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
         weights = PlainFSDP.alone(module, strategy, world)
     check_sharded(module, optimizer, request)
     weights.merge_buffers(may_average=False)
-    route = route_for_one_mesh(weights, request.strategy, request.seed, _spans_hosts(world.shard_group))
+    route = route_for_one_mesh(
+        weights, RouteSetup(request.strategy, world.traffic, request.seed), _spans_hosts(world.shard_group)
+    )
     attached = Attachment(weights, route)
     attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
-    if route.baseline is None:
+    if not route.replaces_collectives:
         size = world.shard_group.size
         logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")
     return Account(attached, request.strategy.name)

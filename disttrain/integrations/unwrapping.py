@@ -17,9 +17,9 @@ from disttrain.driver.stepping import followed
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
 from disttrain.optim.several import SeveralOptimizers, members_of
-from disttrain.routes.ddp.inner import check_ddp, ignored_by
+from disttrain.routes.ddp import check_ddp, ignored_by
 from disttrain.routes.deepspeed import ENGINE
-from disttrain.routes.fsdp2.inner import check_fsdp
+from disttrain.routes.fsdp2 import check_fsdp
 
 SHARDS = {"FullyShardedDataParallel", "DTensor"}
 """Types of modules and parameters of which a worker holds only a part. Importing them takes a second, so these are names."""

@@ -11,6 +11,7 @@ from torch import Tensor
 from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.parameters import Layout, alignment_of, lay_out
 from disttrain.driver.sharded.division import Division
+from disttrain.driver.sharded.owners import copy_to_shards
 from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
@@ -35,7 +36,7 @@ def take_relayed_states(strategy: Strategy, part: OwnShards, saved: Mapping[str,
             raise ValueError(f"the state is of another model or strategy: {kind} has another size in it")
         assert vector is not None
         shards = {param.name: vector.new_empty(param.shape, device=part.x.device) for param in part.layout.params}
-        part.model.write(division.slices, vector.to(part.x.device), shards)
+        copy_to_shards(part.model, division.slices, vector.to(part.x.device), shards)
         for name, state in states[kind].items():
             state.copy_(shards[name].view(state.shape))
     strategy.take_states(states)

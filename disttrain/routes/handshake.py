@@ -2,13 +2,32 @@
 
 from typing import Any
 
+import torch
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from disttrain.core.errors import users_mistakes
+from disttrain.core.parameters import exchange_device
 from disttrain.core.settings.paths import by_dotted_key
+from disttrain.routes.base import RouteSetup
 from disttrain.strategies import StrategyConfig
-from disttrain.worlds import World
+from disttrain.worlds import TorchWorld, World
 from disttrain.worlds.process.differences import refuse_differences, refuse_other_versions
 from disttrain.worlds.process.introduction import introduce
+from disttrain.worlds.process.rendezvous import prepare_gloo
+
+
+def connect(group: ProcessGroup | None, device: torch.device, setup: RouteSetup) -> tuple[TorchWorld, int]:
+    """Returns the world of a library's process ``group``, which knows its hosts, and the seed that all its workers take."""
+    traffic = setup.traffic
+    spans_hosts = traffic.spans_hosts
+    prepare_gloo(group)
+    world = TorchWorld(group, traffic=traffic, device=exchange_device(device))
+    seed = handshake_for_attach(world, None, setup.config, steps=None, seed=setup.seed)
+    traffic.spans_hosts |= spans_hosts  # an earlier group may span hosts, even if this one does not
+    with users_mistakes(f"strategy {setup.config.name}: "):
+        setup.config.check_world(world.size)
+    return world, seed
 
 
 def handshake_for_attach(

@@ -117,14 +117,13 @@ class StepWatch:
     An optimizer inside another one's step is left out. So is a step that torch.compile traces, whose graph must stay whole.
 
     Attributes:
-        is_timing: whether collectives in a step are timed.
-        traffic: has their waiting.
+        is_timing: whether collectives in a step are timed, as waiting in ``traffic``.
     """
 
     is_timing = False
 
-    def __init__(self, before: Callable[[Optimizer, int], None], after: Callable[[], None]) -> None:
-        self.traffic = Traffic()
+    def __init__(self, traffic: Traffic, before: Callable[[Optimizer, int], None], after: Callable[[], None]) -> None:
+        self._traffic = traffic
         self._before = before
         self._after = after
         self._steps = WeakKeyDictionary[Optimizer, int]()
@@ -142,7 +141,7 @@ class StepWatch:
         self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
         self._before(optimizer, self._steps[optimizer])
         if self.is_timing and not type(optimizer).__module__.startswith(TIMED_OR_SILENT):
-            self._during_step.enter_context(timing(self.traffic))
+            self._during_step.enter_context(timing(self._traffic))
 
     def _after_step(self, *_: Any) -> None:
         if torch.compiler.is_compiling():
@@ -156,4 +155,4 @@ class StepWatch:
         """Also call it before a pass, because a step that has raised an error has no end of its own."""
         self._depth = 0
         self._during_step.close()
-        self.traffic.count_stalls()
+        self._traffic.count_stalls()

@@ -36,7 +36,12 @@ from disttrain.worlds.traffic import (
 from disttrain.worlds.world import World
 
 COUNTS_ITSELF = ("disttrain.worlds.torch_world.", "disttrain.routes.ddp.inner.InnerDDP.broadcast")
-COUNTS_ITS_GROUPS = ("disttrain.driver.sharded.", "disttrain.worlds.shards.")
+COUNTS_ITS_GROUPS = (
+    "disttrain.routes.fsdp2.",
+    "disttrain.routes.hybrid.",
+    "disttrain.driver.sharded.",
+    "disttrain.worlds.shards.",
+)
 """The code that counts its own collectives: all of them, or those over the groups in ``COUNTED``."""
 LIBRARIES = ("torch.", "deepspeed.", "disttrain.", "contextlib.", "typing_extensions.", "warnings.")
 """The source of a collective is the line that has called one of these packages."""

@@ -1,4 +1,4 @@
-"""Switches a model between ways to exchange its gradients, while the program trains. Only a trial may do that.
+"""Switches a model between ways to exchange its gradients, while the program trains. Only ``disttrain profile`` does that.
 
 Every step remains a true training step. For the limit, the program's own exchange is still made, but while the clock is paused.
 
@@ -23,20 +23,17 @@ from disttrain.core.dtensors import reshard
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced, wrap
-from disttrain.integrations.comm_hook import CommHookState, LossScale, comm_hook, follow_the_scale
+from disttrain.routes.base import LossScale, Route, RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.ddp.inner import broadcasting_buffers_inside, refuse_the_python_reducer
 from disttrain.routes.ddp.own_hooks import OwnHook
+from disttrain.routes.ddp.route import DDPRoute
 from disttrain.routes.deepspeed.backend import wrap_collectives
-from disttrain.routes.deepspeed.engines import attached_engine_of
-from disttrain.routes.deepspeed.route import ZeroRoute
+from disttrain.routes.deepspeed.route import attached_engine_of
 from disttrain.routes.fsdp2 import unused
-from disttrain.routes.fsdp2.inner import calling_collectives_through
-from disttrain.routes.full_shard.fsdp_groups import has_replicas
-from disttrain.routes.full_shard.route import route_for_a_full_shard
-from disttrain.routes.hybrid.beginning import hook_into_shards
+from disttrain.routes.fsdp2.inner import calling_collectives_through, has_replicas
 from disttrain.strategies.every_step import InGroupsConfig
 from disttrain.worlds.hosts import Hosts
-from disttrain.worlds.traffic import Traffic
 
 Pause = Callable[[], AbstractContextManager[None]]
 
@@ -66,9 +63,21 @@ class Switchable(ABC):
     def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
         """Makes each collective of the program's own exchange inside ``pause()``, until ``undo`` is closed."""
 
-    @abstractmethod
+    @property
+    def _models(self) -> list[Any]:
+        """The objects that get a route."""
+        return [self.module]
+
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
         """Lets a strategy average the gradients until ``undo`` is closed. All processes must call it, outside backward."""
+        reshard(self.module)
+        setup = RouteSetup(config)
+        for model in self._models:
+            route = route_for(model, setup)
+            undo.callback(route.close)
+            if self.sends_weights and not route.replaces_collectives and model is self._models[0]:
+                raise UserError("no block of the model is sharded over several hosts")
+            route.set_loss_scale(loss_scale)
 
     @property
     def num_exchanges(self) -> int:
@@ -91,7 +100,7 @@ class SwitchableDDP(Switchable):
         super().__init__(ddp, on_exchange)
         self.hook = OwnHook(ddp.process_group, allreduce_hook)
         self._pause: Pause | None = None
-        self._states: dict[str, CommHookState] = {}  # kept between turns, because each has process groups
+        self._routes: dict[str, Route] = {}  # kept between turns, because each has process groups
 
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         if bucket.is_last():
@@ -108,11 +117,12 @@ class SwitchableDDP(Switchable):
         undo.enter_context(broadcasting_buffers_inside(pause))  # a worker that waits in it would seem to compute
 
     def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
-        if repr(config) not in self._states:
-            self._states[repr(config)] = CommHookState(self.module, config)
-        state = self._states[repr(config)]
-        undo.enter_context(replaced(self, "hook", OwnHook(state, comm_hook)))
-        follow_the_scale(state.strategy, loss_scale)
+        if repr(config) not in self._routes:
+            self._routes[repr(config)] = route_for(self.module, RouteSetup(config))
+        route = self._routes[repr(config)]
+        assert isinstance(route, DDPRoute)
+        undo.enter_context(replaced(self, "hook", OwnHook(None, route.reduce)))
+        route.set_loss_scale(loss_scale)
 
     def __reduce__(self) -> Any:
         """Lets the DDP module be copied, as in ``DDPRoute``."""
@@ -135,18 +145,6 @@ class SwitchableFSDP(Switchable):
         undo.enter_context(calling_collectives_through(untimed))
         # A strategy's turn leaves the small all-reduce of this module in every pass.
         undo.enter_context(replaced(unused, "dist", untimed(vars(unused)["dist"])))
-
-    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
-        reshard(self.module)
-        if has_replicas(self.module):
-            follow_the_scale(hook_into_shards(self.module, config, undo), loss_scale)
-            return
-        route = route_for_a_full_shard(self.module, config, Traffic())
-        if route is None:
-            raise UserError("no block of the model is sharded over several hosts")
-        undo.callback(route.close)
-        route.follow_the_scale(loss_scale)
-        route.include_other_models()
 
 
 class _UntimedCollectives:
@@ -189,11 +187,9 @@ class SwitchableZeRO(Switchable):
     def exchange_untimed(self, pause: Pause, undo: ExitStack) -> None:
         wrap_collectives(partial(_untimed, pause), undo)
 
-    def exchange_by(self, config: InGroupsConfig, loss_scale: LossScale, undo: ExitStack) -> None:
-        route = ZeroRoute(config, announces=False)
-        undo.callback(route.close)
-        for engine in (self._engine, *(each for each in self._frozen if attached_engine_of(each.module) is None)):
-            route.attach(engine)
+    @property
+    def _models(self) -> list[Any]:
+        return [self._engine, *(each for each in self._frozen if attached_engine_of(each.module) is None)]
 
 
 def _untimed(pause: Pause, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -66,9 +66,15 @@ class ShardedWorld(WorldWrapper):
     shard_group: ShardGroup
 
     def __init__(
-        self, shard_group: ShardGroup, outer: World | None, device: torch.device, peers: ShardPeers | None = None
+        self,
+        shard_group: ShardGroup,
+        outer: World | None,
+        device: torch.device,
+        peers: ShardPeers | None = None,
+        traffic: Traffic | None = None,
     ) -> None:
         super().__init__(outer or StackedWorld(1))  # a follower exchanges nothing in its inner world
+        self.traffic = traffic or self.traffic
         self.shard_group = shard_group
         self.device = device
         self.peers = peers

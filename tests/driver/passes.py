@@ -13,7 +13,7 @@ import disttrain
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.integrations.choice import chosen
 from disttrain.routes.full_shard.route import route_for_a_full_shard
-from disttrain.routes.hybrid.beginning import hook_into_shards
+from disttrain.routes.hybrid.route import hook_into_shards
 from disttrain.worlds.traffic import Traffic
 from tests.optim.sharded_modules import mesh_of
 from tests.routes.full_shard.loops import on_hosts_of

@@ -18,8 +18,8 @@ from disttrain.integrations.choice import chosen
 from disttrain.routes import proofs
 from disttrain.routes.gradient_jobs import GradientJobs
 from disttrain.routes.hybrid import proof
-from disttrain.routes.hybrid.beginning import hook_into_shards
 from disttrain.routes.hybrid.replicas import ReplicaSwitch
+from disttrain.routes.hybrid.route import hook_into_shards
 from disttrain.worlds.world import World
 from tests.integrations.fixed_sites import weights_of
 from tests.integrations.sharded_loops import WIDTH, Model

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import disttrain
 from disttrain.core.dtensors import is_sharded
-from disttrain.routes.hybrid.route import FSDPRoute
+from disttrain.routes.hybrid.in_backward import HybridRoute
 from disttrain.routes.shard_exchange.gradients import GradientBucket
 from tests.integrations.fixed_sites import sharded
 from tests.integrations.hosts import quiet, rank
@@ -97,8 +97,8 @@ def passes_and_exchanges(train, folder):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     events = []
     for name, letter in {"_end_backward": "b", "_finish": "e", "_exchange": "s"}.items():
-        original = getattr(FSDPRoute, name)
-        setattr(FSDPRoute, name, lambda *given, call=original, letter=letter: (events.append(letter), call(*given))[1])
+        original = getattr(HybridRoute, name)
+        setattr(HybridRoute, name, lambda *given, call=original, letter=letter: (events.append(letter), call(*given))[1])
     train(folder)
     return "".join(events)
 

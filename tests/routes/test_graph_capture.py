@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.errors import UserError
 from disttrain.programs.unedited.trial import ProgramTrial
-from disttrain.routes.hybrid.beginning import hook_into_shards
+from disttrain.routes.hybrid.route import hook_into_shards
 from disttrain.strategies import QuantizedConfig
 from disttrain.worlds.process.sharding import hybrid_mesh
 from tests.routes.full_shard.loops import QUANTIZED, Loop, on_hosts_of

@@ -1,7 +1,7 @@
 """Changes to the product for the stream sanitizer's tests. Each runs in a case's own process, before its training."""
 
 from disttrain.integrations import meshes
-from disttrain.routes.base import GradientRoute
+from disttrain.routes.base import Route
 from disttrain.routes.hybrid.proof import ReductionProof
 from disttrain.worlds import side_stream
 from disttrain.worlds.side_stream import SideStream
@@ -15,7 +15,7 @@ def noting_routes(file, change=None):
             print(route.__name__, file=names)
         return object.__new__(route)
 
-    GradientRoute.__new__ = new
+    Route.__new__ = new
     if change is not None:
         change()
 

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import disttrain.driver
-from disttrain.routes.base import GradientRoute
+from disttrain.routes.base import Route
 from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, Shapes, sanitize, tables
 from simulations.benchmarks.gpu_step.__main__ import main
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
@@ -190,10 +190,10 @@ ROUTES = {
     "DDP's hook in every pass": (replace(WHOLE, sends_in_every_pass=True, **SCALED), "DDPRoute"),
     "comm_hook": (replace(WHOLE, without_driver=True), "DDPRoute"),
     "comm_hook with a scaler": (replace(WHOLE, without_driver=True, strategy="econtrol", **SCALED), "DDPRoute"),
-    "FSDP's backward": (SHARDED, "FSDPRoute"),
-    "FSDP's backward with accumulation": (replace(SHARDED, strategy="econtrol", hosts=4, **ACCUMULATING), "FSDPRoute"),
-    "FSDP's backward without a driver": (replace(SHARDED, without_driver=True, **ACCUMULATING), "FSDPRoute"),
-    "FSDP's backward in every pass": (replace(SHARDED, sends_in_every_pass=True, **ACCUMULATING), "FSDPRoute"),
+    "FSDP's backward": (SHARDED, "HybridRoute"),
+    "FSDP's backward with accumulation": (replace(SHARDED, strategy="econtrol", hosts=4, **ACCUMULATING), "HybridRoute"),
+    "FSDP's backward without a driver": (replace(SHARDED, without_driver=True, **ACCUMULATING), "HybridRoute"),
+    "FSDP's backward in every pass": (replace(SHARDED, sends_in_every_pass=True, **ACCUMULATING), "HybridRoute"),
     "FSDP's own all-reduce": (replace(SHARDED, strategy="ddp"), "OwnAllReduce"),
     "a full shard": (FULL, "FullShardRoute"),
     "a full shard with accumulation": (replace(FULL, strategy="econtrol", hosts=4, **ACCUMULATING), "FullShardRoute"),
@@ -207,12 +207,12 @@ ROUTES = {
     "auto in four bits": (replace(WHOLE, **auto("1Gbit")), "ChosenRoute DDPRoute"),
     "auto with the delay": (replace(WHOLE, **auto("200Mbit"), **KNOWN_LOOP), "ChosenRoute DDPRoute DelayedRoute StepRoute"),
     "auto in rounds": (replace(WHOLE, **auto("10Mbit")), "ChosenRoute DDPRoute"),
-    "auto with shards": (replace(SHARDED, **auto("1Gbit")), "ChosenRoute GradientRoute FSDPRoute"),
-    "rounds": (replace(WHOLE, **ROUNDS), "GradientRoute"),
+    "auto with shards": (replace(SHARDED, **auto("1Gbit")), "ChosenRoute Route HybridRoute"),
+    "rounds": (replace(WHOLE, **ROUNDS), "Route"),
     "rounds of groups with a scaler": (replace(WHOLE, **GROUPS_IN_ROUNDS, **SCALED), "DDPRoute"),
     "rounds of gossip": (replace(WHOLE, strategy="gossip", settings={"period": 2}), "DDPRoute"),
-    "rounds in the host's memory": (replace(WHOLE, model=VERY_SMALL, **OFFLOADED), "GradientRoute"),
-    "rounds of shards": (replace(SHARDED, **GROUPS_IN_ROUNDS), "GradientRoute"),
+    "rounds in the host's memory": (replace(WHOLE, model=VERY_SMALL, **OFFLOADED), "Route"),
+    "rounds of shards": (replace(SHARDED, **GROUPS_IN_ROUNDS), "Route"),
 }
 """Each case, and the classes of the routes that it builds."""
 
@@ -224,14 +224,14 @@ def test_a_route_has_no_race(name, tmp_path):
     check = sanitize(case, partial(changed_product.noting_routes, tmp_path / "routes", change))
     assert not check.races, tables.races_table(check)
     assert set((tmp_path / "routes").read_text().split()) == set(classes.split())
-    if "FSDPRoute" in classes or "ShardsInTheStep" in classes:
+    if "HybridRoute" in classes or "ShardsInTheStep" in classes:
         assert any(place.startswith("routes/hybrid/proof.py") for place in check.places)
 
 
 def test_every_route_of_the_product_has_a_case():
     for module in pkgutil.walk_packages(disttrain.driver.__path__, "disttrain.driver."):
         import_module(module.name)
-    routes = [GradientRoute]
+    routes = [Route]
     for route in routes:
         routes += [each for each in route.__subclasses__() if each.__module__.startswith("disttrain.")]
     assert {route.__name__ for route in routes} == {name for _, classes in ROUTES.values() for name in classes.split()}

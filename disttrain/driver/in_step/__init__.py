@@ -2,8 +2,8 @@
 
 Begin with `routes/base.py`, the interface. Gradients leave
 
-- in backward, by DDP's hook (`routes/ddp/route.py`) or after FSDP's reduction (`routes/hybrid/route.py`). Both collect them in
-  `routes/gradient_jobs.py`, and send only what a pass has added to the means in `routes/optimizer_steps.py`;
+- in backward, by DDP's hook (`routes/ddp/route.py`) or after FSDP's reduction (`routes/hybrid/in_backward.py`). Both collect them
+  in `routes/gradient_jobs.py`, and send only what a pass has added to the means in `routes/optimizer_steps.py`;
 - in the optimizer's step (`route.py`), through a hub or a relay;
 - a step late (`delayed.py`), with the help of `trial_steps.py`, `late_sending.py` and `common_steps.py`.
 

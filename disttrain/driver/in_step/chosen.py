@@ -6,11 +6,11 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain.routes.base import GradientRoute, TrainingLoop
+from disttrain.routes.base import Route, TrainingLoop
 from disttrain.strategies.base import Strategy
 
 
-class ChosenRoute(GradientRoute):
+class ChosenRoute(Route):
     """Passes each call on to the route that the strategy's present choice needs.
 
     Args:
@@ -22,11 +22,13 @@ class ChosenRoute(GradientRoute):
 
     def __init__(
         self,
-        usual: GradientRoute,
+        usual: Route,
         choice: Callable[[], Strategy | None],
-        build: Callable[[Strategy, ExitStack], GradientRoute],
+        build: Callable[[Strategy, ExitStack], Route],
         undo: ExitStack,
     ) -> None:
+        super().__init__(usual.world)
+        self.baseline = usual.baseline
         self._usual = usual
         self._choice = choice
         self._build = build
@@ -50,11 +52,11 @@ class ChosenRoute(GradientRoute):
             self._present = self._build(chosen, self._hooks)
             self._present.follow(self._loop)
 
-    def follow_a_new_optimizer(self) -> None:
-        self._usual.follow_a_new_optimizer()
+    def on_new_optimizer(self) -> None:
+        self._usual.on_new_optimizer()
 
-    def follow_new_parameters(self) -> None:
-        self._usual.follow_new_parameters()
+    def on_new_parameters(self) -> None:
+        self._usual.on_new_parameters()
         self.prepare()
 
     def state(self) -> dict[str, Any]:
@@ -65,10 +67,6 @@ class ChosenRoute(GradientRoute):
         self._usual.restore(saved)
         if self._present is not self._usual:
             self._present.restore(saved)
-
-    @property
-    def synced_passes(self) -> int:
-        return self._usual.synced_passes
 
     # --- the present route's own -------------------------------------------------------------------------------------
 

@@ -12,12 +12,12 @@ from disttrain.driver.in_step.common_steps import CommonSteps
 from disttrain.driver.in_step.late_sending import LateSending
 from disttrain.driver.in_step.route import StepRoute
 from disttrain.driver.in_step.trial_steps import TrialSteps
-from disttrain.routes.base import GradientRoute, TrainingLoop
+from disttrain.routes.base import Route, TrainingLoop
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import late_gradients_of
 
 
-class DelayedRoute(GradientRoute):
+class DelayedRoute(Route):
     """Adds to the route ``in_step`` what a delay needs: trial steps, a paced exchange, and a comparison of the workers' steps.
 
     Over nccl, the calls of the ``modules`` and the gradients of the ``parameters`` show how far a pass has come. The hooks stay
@@ -33,10 +33,10 @@ class DelayedRoute(GradientRoute):
         parameters: Sequence[Tensor],
         undo: ExitStack,
     ) -> None:
+        super().__init__(strategy.world, undo)
         self._strategy = strategy
         self._in_step = in_step
         self._trials = trials
-        self._undo = undo
         self._late_sending: LateSending | None = None
         self._common_steps: CommonSteps | None = None
         if strategy.gradients is not None and strategy.gradients.runs_inline:  # a lane of nccl
@@ -76,7 +76,7 @@ class DelayedRoute(GradientRoute):
             late = late_gradients_of(self._strategy)
             assert late is not None
             own_bound = self._in_step.loops_bound if has_gradients else math.inf
-            self._common_steps.before_step(self._loop.counts.steps - 1, bool(late.waits_left), own_bound)
+            self._common_steps.before_step(self._loop.steps_made - 1, bool(late.waits_left), own_bound)
         return self._in_step.exchange(has_gradients)
 
     def check_the_step(self) -> None:

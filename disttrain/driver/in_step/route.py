@@ -7,18 +7,16 @@ Under FSDP, ``world.shard_group`` is the group of this worker's processes, and `
 """
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
 from disttrain.core.complex_pairs import as_reals, complex_if, gradient_as_reals
-from disttrain.core.dtensors import shard_of
-from disttrain.core.errors import UserError
 from disttrain.core.products import lengths
 from disttrain.driver.in_step.loops_clipping import LoopsClipping
-from disttrain.routes.base import GradientRoute, TrainingLoop
+from disttrain.routes.base import Route, TrainingLoop
+from disttrain.routes.step_gradients import StepGradients
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
 from disttrain.strategies.roles import MayDelayGradients, delays_gradients, overwrite
@@ -45,15 +43,16 @@ def norm_of_the_mean(strategy: Strategy, vector: Tensor) -> Tensor:
     return part.length(everything, vector)[0]
 
 
-class StepRoute(GradientRoute):
-    """Lets a strategy reduce all gradients at once, not bucket by bucket. ``parameters`` returns the trained ones, by name.
+class StepRoute(Route):
+    """Lets a strategy reduce all ``gradients`` at once, not bucket by bucket.
 
-    The subclasses in `../sharded/` override the private methods, to work on FSDP's shards.
+    The subclasses in `../sharded/routing.py` override the private methods, to work on FSDP's shards.
     """
 
-    def __init__(self, strategy: Strategy, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
+    def __init__(self, strategy: Strategy, gradients: StepGradients) -> None:
+        super().__init__(strategy.world)
         self._strategy = strategy
-        self._trained = parameters
+        self._gradients = gradients
         self._loop: TrainingLoop | None = None
         self._clipping: LoopsClipping | None = None
         self._bounds: Lane | None = None  # on which fixed workers agree on the bound of their loops' clipping
@@ -63,8 +62,6 @@ class StepRoute(GradientRoute):
         self._loop = loop
         strategy = self._strategy
         world = strategy.world
-        if not self.waits_for_the_step:  # a subclass sends in backward, so the loop clips the mean itself
-            return
         if world.elastic or (world.size > 1 and not strategy.context.knows_the_loop):
             self._clipping = LoopsClipping(
                 lambda: [p for group in loop.optimizer.param_groups for p in group["params"]], loop.weights.undo
@@ -82,10 +79,6 @@ class StepRoute(GradientRoute):
         return self._bound
 
     @property
-    def _parameters(self) -> Mapping[str, Tensor]:
-        return self._trained()
-
-    @property
     def ends_in_the_step(self) -> bool:
         return True
 
@@ -96,16 +89,13 @@ class StepRoute(GradientRoute):
     def exchange(self, has_gradients: bool) -> Tensor:
         """Returns a norm that is bitwise identical however a worker is sharded, so that clipping keeps all workers equal."""
         strategy = self._strategy
-        if has_gradients:
-            self._refuse_missing()
-        elif strategy.work is not None:  # the worker's weight in the mean; None if all count equally
-            strategy.work = torch.zeros_like(strategy.work)
+        self._gradients.before_exchange(has_gradients, self._gradients.missing())
         norm = self._exchange(has_gradients)
         if self._bounds is not None:
             own = torch.tensor([[self._bound if has_gradients else math.inf]], device="cpu")
             self._bound = float(self._bounds.start(self._bounds.gather, own).take().min())
         if strategy.context.find_unused_parameters:
-            self._drop_zeros()
+            self._gradients.drop_zeros()
         return norm
 
     def _exchange(self, has_gradients: bool) -> Tensor:
@@ -118,8 +108,8 @@ class StepRoute(GradientRoute):
         vector = torch.zeros_like(strategy.x)
         if has_gradients:
             self._read(vector)
-        if self._weight != 1:
-            vector.mul_(self._weight)
+        if self._gradients.weight != 1:
+            vector.mul_(self._gradients.weight)
         self._reduce_(vector)
         self._write(vector)
         return norm_of_the_mean(strategy, vector)[0]
@@ -127,43 +117,12 @@ class StepRoute(GradientRoute):
     def _swap(self, has_gradients: bool, with_the_mean: Callable[[Tensor], object] = lambda _: None) -> None:
         """Gives the parameters the previous step's mean, in their gradients' own memory."""
         assert isinstance(self._strategy, MayDelayGradients)
-        self._forget_unless(has_gradients)
+        self._gradients.drop_unless(has_gradients)
         params = self._strategy.layout.params
-        gradients = [self._own_gradient(param.name) for param in params]
-        if self._weight != 1:
-            torch._foreach_mul_(gradients, self._weight)
+        gradients = [self._gradients.of(param.name) for param in params]
+        if self._gradients.weight != 1:
+            torch._foreach_mul_(gradients, self._gradients.weight)
         self._strategy.swap_gradients(params, gradients, with_the_mean)
-
-    def _forget_unless(self, has_gradients: bool) -> None:
-        if not has_gradients:
-            for parameter in self._parameters.values():
-                parameter.grad = None
-
-    @property
-    def _weight(self) -> float:
-        """This worker's weight in the mean."""
-        weights = self._strategy.context.gradient_weights
-        return 1.0 if weights is None else float(weights)
-
-    def _own_gradient(self, name: str) -> Tensor:
-        """Returns a parameter's gradient. A missing one becomes zero."""
-        parameter = self._parameters[name]
-        if parameter.grad is None:
-            parameter.grad = torch.zeros_like(parameter)
-        return gradient_as_reals(parameter)
-
-    def _missing(self) -> list[str]:
-        return [name for name, parameter in self._parameters.items() if parameter.grad is None]
-
-    def _refuse_missing(self) -> None:
-        if self._strategy.context.find_unused_parameters:
-            return
-        missing = self._missing()
-        if missing:
-            fix = "freeze it, or set the strategy's find_unused_parameters"
-            if torch._C._current_graph_task_id() >= 0:  # the step was called during backward
-                fix = "step after backward, not in its hooks, or use a strategy with rounds, such as co2"
-            raise UserError(f"{missing[0]} has no gradient in this step: {fix}")
 
     def _reduce_(self, vector: Tensor) -> None:
         """Lets the strategy overwrite the gradients in ``vector [1, d]`` by the workers' mean."""
@@ -174,23 +133,13 @@ class StepRoute(GradientRoute):
     def _read(self, vector: Tensor) -> None:
         """Copies the parameters' gradients into ``vector [1, d]``."""
         views = dict(self._strategy.layout.named(vector[0]))
-        gradients = {name: gradient_as_reals(self._parameters[name]) for name in views if self._parameters[name].grad is not None}
+        parameters = self._gradients.parameters
+        gradients = {name: gradient_as_reals(parameters[name]) for name in views if parameters[name].grad is not None}
         if gradients:
             torch._foreach_copy_([views[name] for name in gradients], list(gradients.values()))
 
     def _write(self, vector: Tensor) -> None:
         """Makes the entries of ``vector [1, d]`` the parameters' gradients."""
         for name, mean in self._strategy.layout.named(vector[0]):
-            parameter = self._parameters[name]
+            parameter = self._gradients.parameters[name]
             parameter.grad = complex_if(parameter, mean.to(as_reals(parameter)))
-
-    def _drop_zeros(self) -> None:
-        """Sets ``grad=None`` in unused parameters. Unlike in DDP, these are all whose mean gradient is zero."""
-        parameters: list[Any] = list(self._parameters.values())
-        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
-        norms = torch._foreach_norm([shard_of(gradient) for gradient in gradients], 1)
-        used_here = torch.stack(norms).ne(0).cpu().int()  # one read from the GPU for all
-        used_in_any_shard = self._strategy.world.shard_group.max(used_here).tolist()
-        for parameter, is_used in zip(parameters, used_in_any_shard, strict=True):
-            if not is_used:
-                parameter.grad = None

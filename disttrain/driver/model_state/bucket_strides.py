@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.hashes import checksum
 from disttrain.core.log import logger
 from disttrain.driver.model_state.whole import WholeWeights
-from disttrain.routes.ddp.inner import InnerDDP
+from disttrain.routes.ddp import build_buckets_anew
 from disttrain.worlds.same_start import logs_for_host
 from disttrain.worlds.world import World
 
@@ -36,7 +36,7 @@ def agree_on_strides(weights: WholeWeights, world: World, ddp: DistributedDataPa
             logger.warning(FORMATS_DIFFER)
     # The script may have converted the model after it has built DDP, and DDP does not show whether it has.
     if ddp is not None and any(fingerprints):
-        InnerDDP(ddp).build_buckets_anew()
+        build_buckets_anew(ddp)
 
 
 def _fingerprint(weights: WholeWeights) -> int:

@@ -1,13 +1,11 @@
 """Warns of trained weights in 16 bits, which lose small updates."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 import torch
 from torch import Tensor, nn
 
-
-def in_16_bits(parameters: Iterable[Tensor]) -> list[Tensor]:
-    return [parameter for parameter in parameters if parameter.dtype in (torch.bfloat16, torch.float16)]
+from disttrain.routes.parameters import in_16_bits
 
 
 def is_quantized(module: nn.Module) -> bool:

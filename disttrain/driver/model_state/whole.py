@@ -6,7 +6,6 @@ under torch's DDP. `in_vector.py` has the subclass for all other strategies.
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from functools import reduce
 from typing import Any
 
 import torch
@@ -19,16 +18,21 @@ from disttrain.core.complex_pairs import as_reals
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
-from disttrain.core.parameters import CONVERTED_LATE, Layout, alignment_of, check_alike, lay_out, move
+from disttrain.core.parameters import CONVERTED_LATE, Layout, move
 from disttrain.core.versions import migration
 from disttrain.driver.model_state.buffers import settle_buffers
 from disttrain.driver.model_state.fused_strides import match_strides
-from disttrain.driver.model_state.rounding import in_16_bits
 from disttrain.driver.model_state.state_dicts import preserving_state_dicts
 from disttrain.driver.model_state.weights import ModelWeights
 from disttrain.optim.several import members_of
-from disttrain.routes.ddp.inner import ignored_by
-from disttrain.routes.parameters import ExtraParameters, has_sparse_gradients, is_trained, vector_without_memory
+from disttrain.routes.ddp import ignored_by
+from disttrain.routes.parameters import (
+    ExtraParameters,
+    describe_the_model,
+    is_trained,
+    lay_out_in_place,
+    trained_parameters,
+)
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.strategies.roles import delays_gradients
 from disttrain.worlds.drift import Drift, replicated_state
@@ -67,13 +71,9 @@ class WholeWeights(ModelWeights):
         self, module: nn.Module, strategy: Strategy, world: World, seed: int = 0, ddp: DistributedDataParallel | None = None
     ) -> None:
         ignored = ignored_by(ddp)
-        trained = {name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored}
+        trained = trained_parameters(module, ddp)
         x, layout = self._lay_out(trained)
-        context = strategy.context
-        if ddp is not None:
-            context.find_unused_parameters = bool(ddp.find_unused_parameters or ddp.static_graph)
-        context.weights_have_16_bits = 2 * sum(p.numel() for p in in_16_bits(trained.values())) > layout.numel
-        context.has_sparse_gradients = has_sparse_gradients(module)
+        describe_the_model(strategy, module, ddp, layout)
         self._describe_the_vector(strategy)
         strategy.begin(x, layout, world, seed)
         super().__init__(module, strategy)
@@ -87,14 +87,10 @@ class WholeWeights(ModelWeights):
 
     def _lay_out(self, parameters: Mapping[str, nn.Parameter]) -> tuple[Tensor, Layout]:
         """Returns the strategy's vector for these parameters, and its layout."""
-        named = list(parameters.items())
-        check_alike(named, dtypes=False)
-        dtype = reduce(torch.promote_types, {p.dtype.to_real() for _, p in named})
-        layout = lay_out(named, alignment_of(dtype))
-        self.permuted = {name: p for name, p in named if is_permuted(p)}
-        self._shapes = {name: p.shape for name, p in named}
-        self._strides = {name: p.stride() for name, p in named}
-        return vector_without_memory(layout, dtype, named[0][1].device), layout
+        self.permuted = {name: p for name, p in parameters.items() if is_permuted(p)}
+        self._shapes = {name: p.shape for name, p in parameters.items()}
+        self._strides = {name: p.stride() for name, p in parameters.items()}
+        return lay_out_in_place(parameters)
 
     def _describe_the_vector(self, strategy: Strategy) -> None:
         """Tells the strategy which parameters are no views of its vector. Here it does not ask."""

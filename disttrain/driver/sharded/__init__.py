@@ -4,7 +4,7 @@ Every process runs the same driver and the same strategy. Begin with `weights.py
 `routing.py`, which chooses the route of the gradients.
 
 Among fixed hosts of equal size, each process exchanges the gradients of its own shards with its peers on the other hosts
-(`routes/hybrid/own_shards.py` and `routes/hybrid/route.py`).
+(`routes/hybrid/own_shards.py` and `routes/hybrid/in_backward.py`).
 
 In all other cases, such as rounds, each parameter's shard owner holds its anchor, error feedback and outer momentum
 (`division.py` and `part.py`). Among equal hosts, each shard owner sends directly to its peers. Otherwise the host's leader

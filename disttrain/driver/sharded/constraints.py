@@ -11,7 +11,7 @@ from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.parameters import ParameterSlice, lay_out
 from disttrain.driver.model_state.constraints import Constraints, means_of
 from disttrain.driver.model_state.weights import Take
-from disttrain.routes.fsdp2.model import MOVED_ENTRIES
+from disttrain.driver.sharded.owners import MOVED_ENTRIES
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
 from disttrain.worlds.shards import overwrite

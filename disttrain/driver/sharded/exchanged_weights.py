@@ -42,7 +42,7 @@ from disttrain.driver.sharded.state import DividedState, SavedStates
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.driver.sharded.writes import NOT_ALIKE, SAME_START, ShardWrites
 from disttrain.optim.several import members_of
-from disttrain.routes.base import GradientRoute
+from disttrain.routes.base import Route
 from disttrain.routes.fsdp2.model import ShardedModel
 from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.strategies.anywhere import runs_anywhere
@@ -101,7 +101,7 @@ class ExchangedWeights(ShardedWeights):
         else:
             self._state = DividedState(strategy, lambda: part.division, self.shard_group)
 
-    def new_route(self) -> GradientRoute:
+    def new_route(self) -> Route:
         """Returns the route of these weights' gradients. All processes must call it, once."""
         try:
             return route_for_shards(self.module, self.strategy, self.part, self._sharded_world, self.undo)

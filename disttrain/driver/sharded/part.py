@@ -17,8 +17,9 @@ from disttrain.core.parameters import Fragment, Layout, ParameterSlice, alignmen
 from disttrain.core.products import lengths
 from disttrain.core.wrapping import replaced
 from disttrain.driver.sharded.division import Division
+from disttrain.driver.sharded.owners import copy_to_owners, copy_to_shards
 from disttrain.routes.fsdp2.model import ShardedModel
-from disttrain.routes.hybrid.own_shards import OwnShards
+from disttrain.routes.hybrid.own_shards import OwnShards, describe_the_shards, own_shards_of
 from disttrain.strategies.anywhere import world_for
 from disttrain.strategies.base import Strategy, StrategyConfig
 from disttrain.strategies.every_step import GradientConfig
@@ -80,10 +81,19 @@ class ShardedPart(ModelPart):
 
     def read(self, fragment: int | None = None) -> None:
         """Copies one fragment, or all, from FSDP's shards into ``x``. :meth:`write` copies it back."""
-        self.model.read(self.division.slices_of(fragment), self.x)
+        self.to_owners(self.model.trained, self.x, fragment)
 
     def write(self, fragment: int | None = None) -> None:
-        self.model.write(self.division.slices_of(fragment), self.x)
+        self.to_shards(self.x, self.model.trained, fragment)
+        self.model.after_writing()
+
+    def to_owners(self, shards: Mapping[str, Tensor], x: Tensor, fragment: int | None = None) -> None:
+        """Copies ``shards`` into the vector ``x`` of their shard owners. They are shaped as the parameters, as gradients are."""
+        copy_to_owners(self.model, self.division.slices_of(fragment), shards, x)
+
+    def to_shards(self, x: Tensor, shards: Mapping[str, Tensor], fragment: int | None = None) -> None:
+        """The reverse of :meth:`to_owners`."""
+        copy_to_shards(self.model, self.division.slices_of(fragment), x, shards)
 
     @contextmanager
     def live(self, fragment: Fragment | None = None) -> Iterator[None]:
@@ -201,17 +211,9 @@ def begin_on_a_part(
 ) -> OwnShards | None:
     """Begins a strategy in this process. Returns the shards whose gradients go straight to its peers; None if none do."""
     part.show_to(world)
-    strategy.context.parameters_outside_vector = part.model.trained
-    strategy.context.weights_have_16_bits = part.x.element_size() == 2
+    describe_the_shards(strategy, part.model)
     if isinstance(strategy, DelegatesGradients) and world.peers is not None:
         shards = OwnShards(module, world.shard_group, part.model)
         strategy.shards = Shards(shards.x, shards.layout, world.with_part(shards))
     strategy.begin(part.x, part.layout, world_for(strategy, world), seed)
-    return own_shards_of(strategy, part)
-
-
-def own_shards_of(strategy: Strategy, part: ShardedPart | OwnShards) -> OwnShards | None:
-    """Returns the shards on which a strategy that has begun, or its delegate, averages gradients."""
-    delegated = strategy.shards if isinstance(strategy, DelegatesGradients) else None
-    shards = part if delegated is None else delegated.world.part
-    return shards if isinstance(shards, OwnShards) else None
+    return own_shards_of(strategy)

@@ -33,7 +33,7 @@ class ShardedTrialSteps(TrialStepsOfShards):
     """Serves a strategy that has whole parameters at their shard owners. All processes must make the same calls.
 
     The strategy's buffer, ``_late.trial``, is laid out by shard owners. But the step is added to shards, so this class has a
-    second buffer, ``_shard_buffer``. The model's ``read`` copies from shards to owners, and ``write`` copies back.
+    second buffer, ``_shard_buffer``.
     """
 
     def __init__(self, module: nn.Module, strategy: Strategy, part: ShardedPart, undo: ExitStack) -> None:
@@ -47,14 +47,14 @@ class ShardedTrialSteps(TrialStepsOfShards):
 
     def _write_trial_step(self, optimizer: Optimizer, factor: Tensor | float, common: Named) -> None:
         """First fetches the gradients from the shard owners, whose ``trial`` holds them during the optimizer's step."""
-        self._part.model.write(self._part.division.slices, self._late.trial, self._shard_buffer)
+        self._part.to_shards(self._late.trial, self._shard_buffer)
         super()._write_trial_step(optimizer, factor, common)
 
     def settle(self) -> None:
         """Moves the trial step into the strategy's state, for a checkpoint."""
-        self._part.model.read(self._part.division.slices, self._late.trial, self._shard_buffer)
+        self._part.to_owners(self._shard_buffer, self._late.trial)
 
     def restore(self, saved: dict[str, Any]) -> None:
         """Also takes the trial step from the strategy's state."""
         super().restore(saved)
-        self._part.model.write(self._part.division.slices, self._late.trial, self._shard_buffer)
+        self._part.to_shards(self._late.trial, self._shard_buffer)

@@ -43,7 +43,7 @@ from disttrain.integrations.beginning import connect
 from disttrain.integrations.request import Request
 from disttrain.integrations.shard_groups import part_of
 from disttrain.integrations.unwrapping import unwrap
-from disttrain.routes.ddp.inner import ignored_by
+from disttrain.routes.ddp import ignored_by
 from disttrain.strategies.base import buffer_policy
 from disttrain.strategies.roles import counted_steps
 from disttrain.worlds import World

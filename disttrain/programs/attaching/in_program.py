@@ -18,7 +18,7 @@ from disttrain.programs.unedited.presence import (
     reminding_of_the_other_hosts,
 )
 from disttrain.programs.unedited.watch import Guest, ModelWatch
-from disttrain.routes.deepspeed.support import refuse_what_needs_a_driver
+from disttrain.routes.deepspeed.support import refuse_other_strategies, refuse_what_needs_a_driver
 from disttrain.worlds.process.rendezvous import connect_launched_hosts
 
 ONLY_IN_TRAINERS = (
@@ -89,7 +89,7 @@ class InAttachedProgram(InProgram):
         from disttrain.programs.trainers.sharded_trainers import has_tensor_parallelism  # a loop does not pay for this import
 
         if trains_with_deepspeed(trainer):  # its engines are treated as a loop's are
-            self._averaging.route_for_engines()  # it refuses other strategies before the Trainer begins
+            refuse_other_strategies(self._averaging.config)  # before the Trainer begins
             return original(trainer, *args, **kwargs)
         if has_tensor_parallelism(trainer):
             if not self._averaging.suits_a_loop:

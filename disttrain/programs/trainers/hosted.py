@@ -261,7 +261,7 @@ class HostedTraining(Training):
         if self.site is not None and self.site.is_newcomer:
             self.site.set_aside(saved.state, files)  # it gets the run's state
             return
-        has_a_state = not strategy.replicated or strategy.local or strategy.shared or self.attached.route.keeps_errors
+        has_a_state = not strategy.replicated or strategy.local or strategy.shared or self.attached.route.error_feedback
         if saved.state:
             self._load(saved.state)
         elif saved.missing and has_a_state and logs_for_host(self.world):

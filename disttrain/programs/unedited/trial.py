@@ -28,15 +28,14 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import WithoutRepeats, logger
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook, wrap
-from disttrain.programs.unedited.averaging import only_averages
 from disttrain.programs.unedited.ending import FINISHED, NO_EXCHANGE, end_trial
 from disttrain.programs.unedited.setting import setting_of
 from disttrain.programs.unedited.step_clock import StepClock
 from disttrain.programs.unedited.trial_steps import OptimizerSteps
 from disttrain.programs.unedited.watch import CALLS_US_ITSELF, Guest, LatestScale, is_a_training_pass
-from disttrain.routes.ddp.inner import InnerDDP
-from disttrain.routes.ddp.own_hooks import OwnHook
-from disttrain.routes.deepspeed.engines import attached_engine_of
+from disttrain.routes.ddp import own_hook_of
+from disttrain.routes.ddp.own_hooks import OwnHook, only_averages
+from disttrain.routes.deepspeed.route import attached_engine_of
 from disttrain.routes.deepspeed.support import trains
 from disttrain.routes.refusals import refuse_graph_capture
 from disttrain.routes.switching import Switchable, SwitchableDDP, SwitchableFSDP, SwitchableZeRO
@@ -99,7 +98,7 @@ class ProgramTrial(Guest):
     def serve_whole(self, ddp: DistributedDataParallel, own: OwnHook | None) -> OwnHook:
         model = self._models[ddp]
         assert isinstance(model, SwitchableDDP)
-        if InnerDDP(ddp).own_hook or (own is not None and not only_averages(own)):
+        if own_hook_of(ddp) or (own is not None and not only_averages(own)):
             raise UserError("the program gives its DDP a communication hook that a trial cannot switch off: remove it")
         if own is not None:
             model.hook = own

@@ -23,9 +23,9 @@ from disttrain.core.wrapping import UncopiedHook
 from disttrain.driver.stepping import followed
 from disttrain.integrations.comm_hook import comm_hook
 from disttrain.programs.unedited.presence import refuse_other_tasks
-from disttrain.routes.ddp.inner import InnerDDP, call_before_every_forward, check_ddp
+from disttrain.routes.ddp import call_before_every_forward, check_ddp, state_without
 from disttrain.routes.ddp.own_hooks import OwnHook
-from disttrain.routes.fsdp2.inner import check_fsdp
+from disttrain.routes.fsdp2 import check_fsdp
 
 CALLS_US_ITSELF = "this program chooses a strategy of disttrain itself: remove that call, or start it without disttrain before it"
 
@@ -114,7 +114,7 @@ class ModelWatch:
     def save_ddp(self, original: Callable[..., dict[str, Any]], ddp: DistributedDataParallel) -> dict[str, Any]:
         """Leaves our hooks out of a DDP that is pickled whole, so that its file can be loaded without disttrain."""
         state = {name: value for name, value in original(ddp).items() if not isinstance(value, UncopiedHook)}
-        state |= InnerDDP(ddp).state_without(_is_ours)
+        state |= state_without(ddp, _is_ours)
         hooks = state["_forward_pre_hooks"]
         state["_forward_pre_hooks"] = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_ours(hook))
         return state
@@ -197,7 +197,7 @@ class ModelWatch:
 
     def build_engine(self, original: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
         """An engine gets the strategy now, because its constructor is the last call that all processes are sure to make."""
-        from disttrain.routes.deepspeed.engines import initialize_anew
+        from disttrain.routes.deepspeed.route import initialize_anew
 
         initialize_anew(original, engine, *args, **kwargs)
         refuse_other_tasks(self._guest.task)

@@ -1,16 +1,31 @@
-"""Connects a strategy to torch's ``DistributedDataParallel``, so that DDP sends only what the strategy wants.
+"""The route for torch's ``DistributedDataParallel``: a communication hook, in which a strategy averages the gradients.
 
-Begin with `route.py`. Under ``quantized``, a bucket of gradients goes this way:
+Begin with `route.py`. ``CONTRIBUTING.md`` follows a gradient from there to the network and back. `earlier_means.py` keeps the
+mean of a step's earlier passes out of the buckets, `saved_buckets.py` serves a resumed run, and `own_hooks.py` knows torch's
+own hooks.
 
-1. ``DDPRoute.reduce``, the communication hook, gets it from DDP.
-2. `../routes/gradient_jobs.py` collects a few buckets, and queues a job on the strategy's lane.
-3. That job calls ``reduce_in_place`` of `strategies/compressed.py`.
-4. `compression/means/pipelines.py` waits until it has all gradients of a message.
-5. `compression/means/pipelines.py` compresses the message, exchanges it, and decodes the mean into the gradients. If a host has
-   several workers, ``ByParts`` first reduce-scatters among them, and `compression/means/compressed_mean.py` exchanges each part.
-6. The last job completes the futures of all buckets, for which DDP waits at the end of backward.
+A driver also needs `wrapper.py`, which turns DDP's syncs of gradients and buffers on and off, with `buffer_broadcast.py`.
+`join.py` makes DDP's ``join()`` work under strategies that exchange no gradients.
 
-`wrapper.py` turns DDP's syncs of gradients and buffers on and off. `join.py` makes DDP's ``join()`` work under strategies that
-exchange no gradients. `saved_buckets.py` finds the gradients in a bucket, and `driver/model_state/bucket_strides.py` keeps
-``channels_last`` from scrambling them. `earlier_means.py` keeps the mean of a step's earlier passes out of the buckets.
+`inner.py` has DDP's private names. Other packages use only the functions below.
 """
+
+from disttrain.routes.ddp.inner import (
+    IGNORED,
+    build_buckets_anew,
+    call_before_every_forward,
+    check_ddp,
+    ignored_by,
+    own_hook_of,
+    state_without,
+)
+
+__all__ = [
+    "IGNORED",
+    "build_buckets_anew",
+    "call_before_every_forward",
+    "check_ddp",
+    "ignored_by",
+    "own_hook_of",
+    "state_without",
+]

@@ -1,6 +1,7 @@
 """All private and undocumented names of torch's DDP that disttrain uses, and the differences between torch's versions in them.
 
-Every entry point calls :func:`check_ddp` before it uses a DDP. Other files reach the names through :class:`InnerDDP`.
+Every entry point calls :func:`check_ddp` before it uses a DDP. The files of this folder reach the names through
+:class:`InnerDDP`, and all others through the functions that `__init__.py` offers.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -76,11 +77,6 @@ class InnerDDP(View):
         super().check()
 
     @property
-    def own_hook(self) -> str:
-        """The name of the communication hook that the script has given its DDP; empty if there is none."""
-        return str(self.inner._get_ddp_logging_data().get("comm_hook") or "")
-
-    @property
     def skips_unused_buckets(self) -> bool:
         return self._skips_unused and bool(self.inner.find_unused_parameters or self.inner.static_graph)
 
@@ -106,19 +102,6 @@ class InnerDDP(View):
         self.syncs_gradients = False
         # torch's reducer aborts the process if it outlives the process group.
         self._reducer = SimpleNamespace(_rebuild_buckets=lambda: False)
-
-    def build_buckets_anew(self) -> None:
-        """Gives DDP a new reducer, as unpickling does. With ``find_unused_parameters``, the old one never rebuilds them."""
-        group = self.inner.process_group
-        self._reducer._remove_autograd_hooks()
-        with replaced(distributed, "_get_default_group", lambda: group):  # __setstate__ always takes the default group
-            self.inner.__setstate__({})
-        self._has_rebuilt_buckets = False
-        self._has_begun_the_static_graph = False
-
-    def state_without(self, is_dropped: Callable[[Any], bool]) -> dict[str, Any]:
-        """Returns the entries that take some communication hooks out of the result of ``__getstate__``."""
-        return {"_comm_hooks": [(hook, state) for hook, state in self._hooks if not is_dropped(hook)]}
 
 
 def check_ddp(model: nn.Module) -> None:
@@ -147,6 +130,27 @@ def _check_globals() -> None:
 def ignored_by(model: nn.Module | None) -> Collection[str]:
     """Returns the names of the tensors that a model's DDP leaves alone; none if it is no DDP."""
     return InnerDDP(model).ignored if isinstance(model, DistributedDataParallel) else ()
+
+
+def own_hook_of(ddp: DistributedDataParallel) -> str:
+    """Returns the name of the communication hook that the script has given its DDP; empty if there is none."""
+    return str(ddp._get_ddp_logging_data().get("comm_hook") or "")  # type: ignore[no-untyped-call]
+
+
+def build_buckets_anew(ddp: DistributedDataParallel) -> None:
+    """Gives DDP a new reducer, as unpickling does. With ``find_unused_parameters``, the old one never rebuilds them."""
+    inner = InnerDDP(ddp)
+    group = ddp.process_group
+    inner._reducer._remove_autograd_hooks()
+    with replaced(distributed, "_get_default_group", lambda: group):  # __setstate__ always takes the default group
+        ddp.__setstate__({})  # type: ignore[no-untyped-call]
+    inner._has_rebuilt_buckets = False
+    inner._has_begun_the_static_graph = False
+
+
+def state_without(ddp: DistributedDataParallel, is_dropped: Callable[[Any], bool]) -> dict[str, Any]:
+    """Returns the entries that take some communication hooks out of the result of ``__getstate__``."""
+    return {"_comm_hooks": [(hook, state) for hook, state in InnerDDP(ddp)._hooks if not is_dropped(hook)]}
 
 
 def without_syncing_buffers() -> dict[str, bool]:

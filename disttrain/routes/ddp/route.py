@@ -6,7 +6,6 @@ with a queue of jobs, which run in a thread or on a side stream. It is None if t
 This file must not have ``from __future__ import annotations``: DDP checks the hook's annotations, and refuses strings.
 """
 
-import math
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -22,30 +21,55 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
+from disttrain.core.admission import admit
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
 from disttrain.core.memory_formats import is_permuted
-from disttrain.routes.base import GradientRoute, TrainingLoop
+from disttrain.routes.base import BaselineTraffic, RouteSetup, StrategyRoute, TrainingLoop
 from disttrain.routes.ddp.earlier_means import EarlierMeans, TakenOut
-from disttrain.routes.ddp.inner import InnerDDP, check_ddp, refuse_the_python_reducer, without_syncing_buffers
+from disttrain.routes.ddp.inner import InnerDDP, check_ddp, ignored_by, refuse_the_python_reducer
+from disttrain.routes.ddp.own_hooks import OwnHook, is_power_sgd, sent_bytes
 from disttrain.routes.ddp.saved_buckets import SavedBuckets
-from disttrain.routes.gradient_jobs import GradientJobs, least_entries
-from disttrain.routes.parameters import ExtraParameters
-from disttrain.routes.refusals import refuse_graph_capture, refuse_other_accelerators
+from disttrain.routes.gradient_jobs import GradientJobs
+from disttrain.routes.handshake import connect
+from disttrain.routes.parameters import (
+    ExtraParameters,
+    describe_the_model,
+    has_sparse_gradients,
+    lay_out_in_place,
+    trained_parameters,
+)
+from disttrain.routes.refusals import refuse_graph_capture, refuse_other_accelerators, refuse_what_needs_an_optimizer
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.compressed import Compressed
 from disttrain.strategies.roles import DelegatesGradients, rounds_of
 from disttrain.worlds.torch_world import TorchWorld
-from disttrain.worlds.traffic import timed_event
+from disttrain.worlds.traffic import all_reduce_wire_bytes, timed_event
 
-DDPS_MEGABYTES = 25
-"""The size of torch's buckets by default."""
 PASSES_TO_LASTING_BUCKETS = 4
 """DDP lays its buckets out anew after its first pass, and later with ``static_graph``."""
 UNKNOWN_TO_DDP = (
     "the new optimizer has parameters that were frozen or missing when DDP was built, so their gradients were not averaged: "
     "add them to the first optimizer by add_param_group(), or build DDP while they require gradients"
 )
+
+
+def begin(ddp: DistributedDataParallel, setup: RouteSetup, undo: ExitStack) -> "DDPRoute":
+    """Returns the route for a DDP. Torch allows only one hook, and removes none, so the caller registers its ``reduce``."""
+    strategy = setup.strategy
+    if strategy is None:
+        refuse_what_needs_an_optimizer(setup.config)
+        check_ddp(ddp)
+        admit(ddp.module, ignored_by(ddp), keeps_its_memory=True)
+        trained = trained_parameters(ddp.module, ddp)
+        world, seed = connect(ddp.process_group, next(iter(trained.values())).device, setup)
+        with users_mistakes(f"strategy {setup.config.name}: "):
+            strategy = setup.config.build()
+            x, layout = lay_out_in_place(trained)
+            describe_the_model(strategy, ddp.module, ddp, layout)
+            strategy.begin(x, layout, world, seed)
+            check_for_gradients(ddp.module, ddp, strategy)
+    return DDPRoute(strategy, ddp, undo)
 
 
 class _OpenPass(NamedTuple):
@@ -55,7 +79,7 @@ class _OpenPass(NamedTuple):
     done: torch.futures.Future[Tensor]
 
 
-class DDPRoute(GradientRoute):
+class DDPRoute(StrategyRoute):
     """Reduces each bucket of gradients that DDP hands over during backward. The buckets have the same order on every worker.
 
     For each bucket, the hook starts torch's all-reduce, or passes the gradients on to the strategy's lane, which works while
@@ -63,8 +87,8 @@ class DDPRoute(GradientRoute):
     The exposed communication time runs from the last bucket's call, when this worker has nothing left to compute, to the arrival
     of the last mean.
 
-    The caller registers :meth:`reduce` with ``ddp``. With its option ``skip_all_reduce_unused_params``, DDP may leave out any
-    unused bucket, also the last. So a pass may then end with backward. Closing ``undo`` removes the route's own hooks.
+    With its option ``skip_all_reduce_unused_params``, DDP may leave out any unused bucket, also the last. So a pass may then end
+    with backward.
 
     Threads, between which there is no lock:
 
@@ -73,26 +97,28 @@ class DDPRoute(GradientRoute):
     - All other public methods run in the loop's thread, outside backward.
     """
 
+    world: TorchWorld
+    baseline: BaselineTraffic
     called = False
     """Whether DDP has handed over a bucket since :meth:`was_called`."""
     exchanges = 0
     """The backward passes whose gradients were exchanged."""
 
-    def __init__(
-        self, strategy: Strategy, parameters: Mapping[str, Tensor], ddp: DistributedDataParallel, undo: ExitStack | None = None
-    ) -> None:
+    def __init__(self, strategy: Strategy, ddp: DistributedDataParallel, undo: ExitStack) -> None:
         assert isinstance(strategy.world, TorchWorld)
         refuse_the_python_reducer(ddp)
-        has_replica_groups = rounds_of(strategy).group_size > 1  # as local SGD may, with gradients averaged inside each
-        if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or has_replica_groups:
-            refuse_other_accelerators(next(iter(parameters.values())).device)
-        self._strategy = strategy
-        self._world = strategy.world
+        parameters = dict(ddp.module.named_parameters())
+        self._has_replica_groups = rounds_of(strategy).group_size > 1  # as local SGD may, with gradients averaged inside each
+        if strategy.gradients is not None or isinstance(strategy, DelegatesGradients) or self._has_replica_groups:
+            refuse_other_accelerators(parameters[strategy.layout.params[0].name].device)
+        super().__init__(strategy, undo)
+        self.baseline = BaselineTraffic()
+        self._programs_hook: OwnHook | None = None
         self._is_static = ddp.static_graph
         self._inner = InnerDDP(proxy(ddp))  # its reducer holds this object, where Python's collector sees no cycle
         self._skips_buckets = self._inner.skips_unused_buckets
         self._saved_buckets = SavedBuckets()
-        self._earlier = EarlierMeans(partial(_has_overflowed, strategy), undo or ExitStack())
+        self._earlier = EarlierMeans(partial(_has_overflowed, strategy), undo)
         self._lay_out(parameters)
         self._loop: TrainingLoop | None = None
         self._pass: _OpenPass | None = None
@@ -104,10 +130,10 @@ class DDPRoute(GradientRoute):
 
     def _lay_out(self, parameters: Mapping[str, Tensor]) -> None:
         """Looks up each parameter in the strategy's layout."""
-        self._params = {id(parameters[param.name]): param for param in self._strategy.layout.params}
+        self._params = {id(parameters[param.name]): param for param in self.strategy.layout.params}
         self._numbers = {key: number for number, key in enumerate(self._params)}
-        if self._strategy.gradients is not None or isinstance(self._strategy, DelegatesGradients):  # it may round gradients
-            self._earlier.watch(parameters[param.name] for param in self._strategy.layout.params)
+        if self.strategy.gradients is not None or isinstance(self.strategy, DelegatesGradients):  # it may round gradients
+            self._earlier.watch(parameters[param.name] for param in self.strategy.layout.params)
 
     def follow(self, loop: TrainingLoop) -> None:
         """From now on, also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
@@ -117,9 +143,9 @@ class DDPRoute(GradientRoute):
         self._loop = loop
         self._earlier.follow(loop.optimizer)
         self._known += loop.weights.ignored
-        self.follow_new_parameters()
+        self.on_new_parameters()
 
-    def follow_a_new_optimizer(self) -> None:
+    def on_new_optimizer(self) -> None:
         """Raises a UserError if the optimizer has parameters whose gradients the last pass has left out."""
         assert self._loop is not None
         optimizer = self._loop.optimizer
@@ -131,13 +157,15 @@ class DDPRoute(GradientRoute):
         if self.called and any(each.grad is not None and id(each) not in reduced for each in self._others.trained()):
             raise UserError(UNKNOWN_TO_DDP)
 
-    def follow_new_parameters(self) -> None:
+    def on_new_parameters(self) -> None:
         if self._loop is not None:
             self._lay_out(self._loop.weights.parameters)
 
-    @property
-    def synced_passes(self) -> int:
-        return self.exchanges
+    def compare_with(self, hook: OwnHook) -> None:
+        """Takes the program's own communication ``hook`` for the baseline, in place of DDP's all-reduce."""
+        self._programs_hook = hook
+        self.baseline.name = hook.call.__name__
+        self.baseline.is_estimate = is_power_sgd(hook)
 
     def state(self) -> dict[str, Any]:
         return {"buckets": self._saved_buckets.numbers} if self._saved_buckets.numbers else {}
@@ -147,9 +175,7 @@ class DDPRoute(GradientRoute):
 
     def _own_factor(self) -> Tensor | None:
         """Returns the factor in this worker's gradients, such as its loss scale, if other workers may have another one."""
-        if self._loop is None or not self._loop.scaling.has_own_factor:
-            return None
-        return self._loop.scaling.factor(self._world.device)
+        return None if self._loop is None else self._loop.own_loss_factor(self.world.device)
 
     def __reduce__(self) -> Any:
         """Lets a DDP module be copied and pickled: torch gives the copy no hook, and only wants to remember one."""
@@ -160,11 +186,9 @@ class DDPRoute(GradientRoute):
     @_disable_dynamo
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
-        if self._strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
+        if self.strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
             refuse_graph_capture()
-        self.called = True
-        if bucket.is_last():
-            self.exchanges += 1
+        self._count(bucket)
         self._start_timing(bucket.is_last())
         factor = self._own_factor()
         if factor is not None:
@@ -181,9 +205,20 @@ class DDPRoute(GradientRoute):
             self._after_last_bucket()
         return future
 
+    def _count(self, bucket: Any) -> None:
+        """Notes a bucket, and adds what the program would have sent for it to the baseline."""
+        buffer = bucket.buffer()
+        hook = self._programs_hook
+        num_bytes = buffer.numel() * buffer.element_size() if hook is None else sent_bytes(hook, bucket, self.exchanges)
+        self.baseline.num_bytes += all_reduce_wire_bytes(num_bytes, self.world.size)
+        self.baseline.cast_bytes += all_reduce_wire_bytes(2 * buffer.numel(), self.world.size)
+        self.called = True
+        if bucket.is_last():
+            self.exchanges += 1
+
     def _begin_the_pass(self, parameters: Sequence[Tensor], factor: Tensor | None) -> None:
         """Opens a pass on the strategy's lane, if it has one, and if these ``parameters`` are the pass's first."""
-        lane = self._strategy.gradients
+        lane = self.strategy.gradients
         if lane is None:
             return
         if self._pass is not None:
@@ -191,13 +226,13 @@ class DDPRoute(GradientRoute):
                 return
             self._earlier.end_exchange()  # a gradient comes twice, so an earlier pass has failed
         self._earlier.begin_exchange(self._averaging_world, factor, self._inner.is_in_join)
-        self._pass = _OpenPass(GradientJobs(self._strategy, lane), _new_future(parameters[0].device))
+        self._pass = _OpenPass(GradientJobs(self.strategy, lane), _new_future(parameters[0].device))
 
     def _start_timing(self, is_last_bucket: bool) -> None:
         """Notes when the last bucket has come. From then on, this worker only waits."""
-        on_gpu = self._world.device.type == "cuda"
+        on_gpu = self.world.device.type == "cuda"
         self._last_called = time.perf_counter() if is_last_bucket and not on_gpu else None
-        self._idle_since = timed_event(self._world.device) if is_last_bucket and on_gpu else None
+        self._idle_since = timed_event(self.world.device) if is_last_bucket and on_gpu else None
         self._exposed = 0.0
 
     def _after_last_bucket(self) -> None:
@@ -210,12 +245,20 @@ class DDPRoute(GradientRoute):
         else:  # their gradients may not be complete yet, so this runs at the end of backward
             Variable._execution_engine.queue_callback(partial(self._reduce_others, others, has_data=True))
 
+    def check_join(self) -> None:
+        """Raises a UserError if DDP's ``join()`` expects another divisor than a strategy's mean has."""
+        if self._inner.is_in_join and not self._inner.join_divides_by_all:
+            with ending_with_the_message():
+                raise UserError(
+                    "under a strategy, join() divides by the number of all workers: remove divide_by_initial_world_size"
+                )
+
     def was_called(self) -> bool:
         """Ends the step's exchange; returns whether there was one."""
         called = self.called
         self.called = False
         if self._idle_since is not None:  # counts the GPU's wait for the means as exposed
-            self._world.traffic.stall(self._idle_since, timed_event(self._world.device))
+            self.world.traffic.stall(self._idle_since, timed_event(self.world.device))
             self._idle_since = None
         return called
 
@@ -223,7 +266,7 @@ class DDPRoute(GradientRoute):
         """Counts the exposed time so far, and returns a bucket's mean, with what was ``taken`` and this worker's ``factor``."""
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
-            self._world.traffic.expose(waited - self._exposed)
+            self.world.traffic.expose(waited - self._exposed)
             self._exposed = waited
         mean = future.value()
         taken.put_back()
@@ -236,22 +279,24 @@ class DDPRoute(GradientRoute):
     @property
     def _averaging_world(self) -> TorchWorld:
         """The workers over which torch averages this step's gradients: its replica group if local SGD has one, else all."""
+        if not self._has_replica_groups:
+            return self.world
         # `rows` lists a group's members in this process, so only this worker's own group has any.
-        own_groups = (group for group in rounds_of(self._strategy).gradient_lanes if len(group.rows))
-        lane = next(own_groups, self._world)
+        own_groups = (group for group in rounds_of(self.strategy).gradient_lanes if len(group.rows))
+        lane = next(own_groups, self.world)
         assert isinstance(lane, TorchWorld)
         return lane
 
     def _weigh(self, gradients: Tensor) -> None:
         """Multiplies this worker's gradients by their weight in the mean, which follows from its share of the batch."""
-        weights = self._strategy.context.gradient_weights
+        weights = self.strategy.context.gradient_weights
         if weights is not None:
             gradients.mul_(float(weights))
 
     def _start(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Starts a bucket's exchange. The future's value is the bucket's buffer, which then holds the mean."""
         buffer = bucket.buffer()
-        if self._strategy.gradients is None:
+        if self.strategy.gradients is None:
             return self._start_mean(bucket)
         done = self._hand_over(bucket.parameters(), gradients_in(bucket))
         if self._may_skip_the_last_bucket and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
@@ -313,7 +358,7 @@ class DDPRoute(GradientRoute):
     @torch.no_grad()
     def _reduce_others(self, parameters: list[nn.Parameter], has_data: bool) -> None:
         """Reduces gradients that are in none of DDP's buckets. A parameter that no worker has used keeps ``grad=None``."""
-        lane = self._strategy.gradients
+        lane = self.strategy.gradients
         chosen = self._agree_on_others(parameters, has_data)
         if not chosen:
             self._end_the_pass()
@@ -346,7 +391,7 @@ class DDPRoute(GradientRoute):
 
     def _agree_on_others(self, parameters: list[nn.Parameter], has_data: bool) -> list[tuple[nn.Parameter, Tensor | None]]:
         """Returns the parameters that all workers will exchange, each with this worker's gradient. This is a collective."""
-        lane = self._strategy.gradients
+        lane = self.strategy.gradients
         own = [parameter.grad if has_data else None for parameter in parameters]
         used_here = torch.tensor([[float(gradient is not None) for gradient in own]], device="cpu")
         fractions_of_workers = (lane or self._averaging_world).mean(used_here)[0].tolist()
@@ -382,26 +427,6 @@ def _buffer_after(buffer: Tensor, done: torch.futures.Future[Tensor]) -> Tensor:
     return buffer
 
 
-def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:
-    """Wraps a module in DDP, without DDP's initial broadcast of the parameters."""
-    device = next(p.device for p in module.parameters() if p.requires_grad)
-    options: dict[str, Any] = {
-        "device_ids": [device.index] if device.type == "cuda" else None,
-        "process_group": world.group,
-        "init_sync": False,  # sync_initial_state() has done it
-        "gradient_as_bucket_view": True,
-        "find_unused_parameters": strategy.context.find_unused_parameters,
-        **without_syncing_buffers(),  # the driver turns it on if there are buffers to broadcast
-    }
-    flat_parameters = strategy.x
-    job_megabytes = least_entries(strategy.layout) * flat_parameters.element_size() / 2**20
-    if strategy.gradients is not None and job_megabytes > DDPS_MEGABYTES:  # smaller buckets would only wait for each other
-        options["bucket_cap_mb"] = math.ceil(job_megabytes)
-    ddp = DistributedDataParallel(module, **options)
-    check_ddp(ddp)
-    return ddp
-
-
 def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]
     """Returns views of the bucket's buffer in the shapes of its parameters. The caller overwrites them by the means.
 
@@ -427,3 +452,11 @@ def flat_gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[
     sizes = [as_reals(parameter).numel() for parameter in bucket.parameters()]
     reals = as_reals(bucket.buffer()).view(-1)  # in torch 2.9, the buffer of complex gradients is itself complex
     return list(reals.split(sizes))
+
+
+def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, strategy: Strategy) -> None:
+    """Raises a ValueError if some of the module's gradients cannot pass through a strategy that has begun."""
+    if ddp is not None and InnerDDP(ddp).delayed_parameters:
+        raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
+    if strategy.gradients is not None and has_sparse_gradients(module):
+        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or use ddp")

@@ -4,8 +4,9 @@ A loop may set the flag for gradients itself, as nanoGPT does. It can turn the s
 the strategy exchanges no gradients.
 """
 
+import math
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 from weakref import WeakSet
 
@@ -17,15 +18,17 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.routes.ddp.buffer_broadcast import BufferBroadcast, BufferWatch
-from disttrain.routes.ddp.inner import InnerDDP
+from disttrain.routes.ddp.inner import InnerDDP, check_ddp, own_hook_of, without_syncing_buffers
 from disttrain.routes.ddp.join import CatchUpHook
-from disttrain.routes.ddp.route import DDPRoute
-from disttrain.routes.parameters import has_sparse_gradients
+from disttrain.routes.ddp.route import (
+    DDPRoute,
+)
+from disttrain.routes.gradient_jobs import least_entries
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of, syncs_in_backward
 from disttrain.worlds.same_start import logs_for_host
+from disttrain.worlds.torch_world import TorchWorld
 
 CALL_THE_MODULE = (
     "torch's DDP has averaged this step's gradients, which the strategy does not exchange: call model(...) and not "
@@ -43,6 +46,8 @@ NOT_EXCHANGED = (
 
 _with_common_buffers = WeakSet[DistributedDataParallel]()
 """The wrappers that were built to broadcast buffers. We turn their flag off, so a second ``attach`` could not tell."""
+DDPS_MEGABYTES = 25
+"""The size of torch's buckets by default."""
 
 
 class Wrapper:
@@ -82,18 +87,25 @@ class Wrapper:
 
 
 class DDPWrapper(Wrapper):
-    """Controls ``ddp`` until ``weights.undo`` is closed. ``hook`` exchanges its gradients; without one, DDP sends nothing.
+    """Controls ``ddp`` until ``undo`` is closed. ``hook`` exchanges its gradients; without one, DDP sends nothing.
 
     It runs in the loop's thread: in a forward pre-hook of ``ddp``, in place of DDP's broadcast of buffers, and in the optimizer's
     step.
 
     Args:
+        undo_conversions: gives the parameters the strides back that DDP's buckets have.
         is_ours: whether we have built ``ddp``. Our loops may repeat a forward pass on one worker, if memory runs out. Buffers are
             then broadcast only after an exchange of gradients, and not after every forward pass that had gradient sync on.
     """
 
     def __init__(
-        self, ddp: DistributedDataParallel, weights: WholeWeights, hook: DDPRoute | None = None, is_ours: bool = False
+        self,
+        ddp: DistributedDataParallel,
+        strategy: Strategy,
+        undo_conversions: Callable[[], None],
+        undo: ExitStack,
+        hook: DDPRoute | None = None,
+        is_ours: bool = False,
     ) -> None:
         self._inner = InnerDDP(ddp)
         if is_ours or ddp.broadcast_buffers:
@@ -101,8 +113,9 @@ class DDPWrapper(Wrapper):
         super().__init__(ddp)
         self.carries_gradients = hook is not None
         self._ddp = ddp
-        self._weights = weights
-        self._strategy = weights.strategy
+        self._strategy = strategy
+        self._undo_conversions = undo_conversions
+        self._undo = undo
         self._hook = hook
         self._may_repeat_passes = is_ours
         self._exchanges = -1  # the hook's count of exchanges at the last broadcast; -1 makes the first pass broadcast
@@ -113,8 +126,8 @@ class DDPWrapper(Wrapper):
             ddp.static_graph = False  # otherwise the first backward reduces gradients, even if DDP is to be silent
         ddp.broadcast_buffers = hook is not None and bool(watch.buffers())
         self._inner.replace_the_broadcast(UncopiedHook(uncompiled(self._broadcast_buffers)))
-        weights.undo.callback(self._inner.silence)
-        weights.undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
+        undo.callback(self._inner.silence)
+        undo.callback(ddp.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))).remove)
         self.update_sync()
 
     def watch_buffers(self) -> BufferWatch:
@@ -134,7 +147,7 @@ class DDPWrapper(Wrapper):
         return self._ddp.no_sync()
 
     def catch_up_in_join(self, catch_up: Callable[[], None]) -> None:
-        self._weights.undo.callback(CatchUpHook(self._ddp, catch_up, self._strategy.averages_gradients).remove)
+        self._undo.callback(CatchUpHook(self._ddp, catch_up, self._strategy.averages_gradients).remove)
 
     def update_sync(self) -> None:
         """Turns DDP's gradient sync on for the next backward if the strategy exchanges gradients in it, and off otherwise."""
@@ -159,7 +172,7 @@ class DDPWrapper(Wrapper):
         self._inner.syncs_buffers = False
         if self._hook is None or not torch.is_grad_enabled():
             return
-        self._weights.undo_conversions()
+        self._undo_conversions()
         if self.shares_buffers:
             has_exchanged_since_broadcast = self._hook.exchanges != self._exchanges
             self._inner.syncs_buffers = self._last_pass_synced or has_exchanged_since_broadcast
@@ -176,17 +189,9 @@ def shares_buffers(strategy: Strategy) -> bool:
     return syncs_in_backward(strategy) and not rounds_of(strategy).gradient_lanes  # with these, each group averages by itself
 
 
-def check_for_gradients(module: nn.Module, ddp: DistributedDataParallel | None, strategy: Strategy) -> None:
-    """Raises a ValueError if some of the module's gradients cannot pass through a strategy that has begun."""
-    if ddp is not None and InnerDDP(ddp).delayed_parameters:
-        raise ValueError("DDP's delay_all_reduce_named_params sends gradients that no strategy sees: remove that option")
-    if strategy.gradients is not None and has_sparse_gradients(module):
-        raise ValueError("this strategy cannot exchange sparse gradients: build embeddings with sparse=False, or use ddp")
-
-
 def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
     """Raises a ValueError if the script has given its DDP a communication hook, and the strategy needs to register its own."""
-    name = InnerDDP(ddp).own_hook
+    name = own_hook_of(ddp)
     if not name:
         return
     if strategy.reduces_gradients:
@@ -194,3 +199,23 @@ def check_own_hook(ddp: DistributedDataParallel, strategy: Strategy) -> None:
                          '"ddp_cast" sends 16 bits, and "compressed" has PowerSGD and other compressors')  # fmt: skip
     if logs_for_host(strategy.world):
         logger.warning(f"the workers exchange no gradients, so DDP's communication hook {name} is never called: remove it")
+
+
+def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> DistributedDataParallel:
+    """Wraps a module in DDP, without DDP's initial broadcast of the parameters."""
+    device = next(p.device for p in module.parameters() if p.requires_grad)
+    options: dict[str, Any] = {
+        "device_ids": [device.index] if device.type == "cuda" else None,
+        "process_group": world.group,
+        "init_sync": False,  # sync_initial_state() has done it
+        "gradient_as_bucket_view": True,
+        "find_unused_parameters": strategy.context.find_unused_parameters,
+        **without_syncing_buffers(),  # the driver turns it on if there are buffers to broadcast
+    }
+    flat_parameters = strategy.x
+    job_megabytes = least_entries(strategy.layout) * flat_parameters.element_size() / 2**20
+    if strategy.gradients is not None and job_megabytes > DDPS_MEGABYTES:  # smaller buckets would only wait for each other
+        options["bucket_cap_mb"] = math.ceil(job_megabytes)
+    ddp = DistributedDataParallel(module, **options)
+    check_ddp(ddp)
+    return ddp

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.deepspeed.accumulated import AccumulatedGradients
 from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.flat_groups import FlatGroup

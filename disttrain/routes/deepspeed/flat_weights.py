@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.flat_groups import FlatGroup
 from disttrain.routes.deepspeed.support import IN_BFLOAT16, library

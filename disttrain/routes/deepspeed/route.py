@@ -1,23 +1,31 @@
-"""Gives the DeepSpeed engines of a program one strategy. Every entry point builds a :class:`ZeroRoute`."""
+"""Begins the route for a DeepSpeed engine, puts its parts together, and knows which models have one."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
-from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.log import logger
-from disttrain.core.parameters import exchange_device
+import torch
+from torch import nn
+from torch.compiler import disable as uncompiled
+
+from disttrain.core.errors import UserError
+from disttrain.core.formatting import readable_bytes
+from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
+from disttrain.routes.base import UNSAVED_ERRORS, BaselineTraffic, Route, RouteSetup
 from disttrain.routes.deepspeed import support
-from disttrain.routes.deepspeed.account import ZeroAccount
-from disttrain.routes.deepspeed.engines import AttachedEngine, attached_engine_of
-from disttrain.routes.handshake import handshake_for_attach
+from disttrain.routes.deepspeed.flat_gradients import FlatGradients
+from disttrain.routes.deepspeed.flat_groups import FlatGroup
+from disttrain.routes.deepspeed.flat_weights import FlatWeights
+from disttrain.routes.deepspeed.stage3_gradients import Stage3Gradients
+from disttrain.routes.deepspeed.stage3_weights import Stage3Weights
+from disttrain.routes.deepspeed.support import library, trains
+from disttrain.routes.handshake import connect
 from disttrain.routes.refusals import refuse_other_accelerators
-from disttrain.routes.shard_exchange.exchange import FullShard, processes_per_host
-from disttrain.strategies import StrategyConfig
+from disttrain.routes.shard_exchange.exchange import HOW_WEIGHTS_TRAVEL, FullShard, processes_per_host
+from disttrain.routes.shard_exchange.proof import refuse_a_difference
 from disttrain.strategies.every_step import InGroupsConfig
-from disttrain.worlds import TorchWorld
-from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.same_start import logs_for_host
+from disttrain.worlds.world import World
 
 ON_ONE_HOST = (
     "the run has one host, so DeepSpeed keeps its own collectives, and {name} changes nothing. To compress on a slow bus too, "
@@ -27,92 +35,141 @@ UNKNOWN_VERSION = (
     "note: disttrain was tested with DeepSpeed {oldest} to {newest}. It accepts {library}, because that has the same inner "
     "functions, and has passed the proofs at the start"
 )
-UNSAVED_ERRORS = (
-    "note: {name} keeps error feedback, which DeepSpeed's checkpoints lack. It begins empty after a restart: what was not yet "
-    "sent of the last gradients is lost, and the run does not repeat bitwise. quantized with 4 bits has no state"
-)
 ATTACHED_ALREADY = (
     "this DeepSpeed engine's model has a strategy already: call finish() on that first. If the command `disttrain attach` has "
     "given it, start the program without that command, or remove its call of disttrain.attach()"
 )
+_ATTACHED = WeakKeyDictionary[nn.Module, "ref[EngineRoute]"]()
 
 
-class ZeroRoute:
-    """Gives engines the strategy ``config``. All processes must make the same calls.
-
-    Attributes:
-        account: counts for all engines; None before the first.
-    """
-
-    account: ZeroAccount | None = None
-    _world: TorchWorld
-
-    def __init__(self, config: StrategyConfig, seed: int = 0, announces: bool = True) -> None:
-        support.refuse_other_strategies(config)
-        self._config = config
-        self._seed = seed
-        self._announces = announces
-        self._engines = WeakKeyDictionary[AttachedEngine, None]()  # in an order that all processes share
-
-    def attach(self, engine: Any) -> None:
-        """Replaces an engine's collectives, unless there is nothing to gain, and says what it does."""
-        if attached_engine_of(engine.module) is not None:
-            raise UserError(ATTACHED_ALREADY)
-        account = self.account or self._connect(engine)
-        if engine.zero_optimization_stage() == 0 and not support.trains(engine):  # it sends nothing
-            return
-        exchange = self._exchange_for(engine)
-        attached = AttachedEngine(engine, exchange, account)
-        self._engines[attached] = None
-        if exchange is not None:
-            self._tell(f"{self._config.name} runs under ZeRO-{engine.zero_optimization_stage():d}: {attached.description}")
-        if support.trains(engine):
-            account.has_a_route |= exchange is not None
-            for note in self._notes_on(exchange):
-                self._tell(note)
-
-    def _connect(self, engine: Any) -> ZeroAccount:
-        prepare_gloo()
-        self._world = TorchWorld(device=exchange_device(engine.device))
-        self._seed = handshake_for_attach(self._world, None, self._config, steps=None, seed=self._seed)
-        with users_mistakes(f"strategy {self._config.name}: "):
-            self._config.check_world(self._world.size)
-        self.account = ZeroAccount(self._config.name, self._world)
-        return self.account
-
-    def _exchange_for(self, engine: Any) -> FullShard | None:
-        """Each engine has an exchange of its own, because it has its own steps and its own scale of the loss."""
-        config = self._config
-        if not isinstance(config, InGroupsConfig) or processes_per_host(self._world, config) == self._world.size:
-            return None
+def begin(engine: Any, setup: RouteSetup, undo: ExitStack) -> Route:
+    """Replaces an engine's collectives, unless there is nothing to gain. Each engine has its own steps, and so its own route."""
+    config = setup.config
+    support.refuse_other_strategies(config)
+    if attached_engine_of(engine.module) is not None:
+        raise UserError(ATTACHED_ALREADY)
+    world, seed = connect(None, engine.device, setup)
+    is_silent = engine.zero_optimization_stage() == 0 and not trains(engine)
+    exchange = None
+    if isinstance(config, InGroupsConfig) and processes_per_host(world, config) < world.size and not is_silent:
         refuse_other_accelerators(engine.device)
-        exchange = FullShard(self._world, config, self._seed)
+        exchange = FullShard(world, config, seed)
         support.refuse_unsupported(engine, exchange.keeps_a_copy)
-        return exchange
+    return EngineRoute(engine, world, exchange, undo)
 
-    def _notes_on(self, exchange: FullShard | None) -> Iterator[str]:
-        name = self._config.name
+
+class EngineRoute(Route):
+    """Replaces the collectives of an ``engine``. Without an ``exchange``, DeepSpeed keeps them, and the account counts them."""
+
+    baseline: BaselineTraffic
+    _what_travels = ""
+    _flat_gradients: FlatGradients | None = None
+
+    def __init__(self, engine: Any, world: World, exchange: FullShard | None, undo: ExitStack) -> None:
+        super().__init__(world, undo)
+        self.baseline = BaselineTraffic("DeepSpeed", is_estimate=True)
+        self._engine = engine
+        self._exchange = exchange
+        self.report_steps(lambda: None, lambda: None)
+        if exchange is not None:
+            if engine.fp16_enabled():
+                exchange.loss_scale = lambda: engine.optimizer.loss_scale
+            replace = self._replace_in_stage_3 if engine.zero_optimization_stage() == 3 else self._replace_in_flat_groups
+            self._what_travels = replace(exchange, self.baseline, undo)
+        undo.enter_context(engine.module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
+        undo.enter_context(wrapped(engine, "step", self._step))
+        _ATTACHED[engine.module] = ref(self)
+        undo.callback(_ATTACHED.pop, engine.module)
+
+    @property
+    def replaces_collectives(self) -> bool:
+        return self._exchange is not None
+
+    @property
+    def description(self) -> str:
+        return self._what_travels
+
+    def announcement(self, name: str, is_the_default: bool = False) -> Iterator[str]:
+        exchange = self._exchange
+        if exchange is not None:
+            yield f"{name} runs under ZeRO-{self._engine.zero_optimization_stage():d}: {self.description}"
+        if not trains(self._engine):
+            return
         if exchange is None:
             yield ON_ONE_HOST.format(name=name) if name != "ddp" else "DeepSpeed keeps its own collectives"
             return
         if not support.is_a_known_version():
-            yield UNKNOWN_VERSION.format(oldest=support.OLDEST, newest=support.NEWEST, library=support.library())
+            yield UNKNOWN_VERSION.format(oldest=support.OLDEST, newest=support.NEWEST, library=library())
         if exchange.keeps_errors:
-            yield UNSAVED_ERRORS.format(name=name)
+            yield UNSAVED_ERRORS.format(name=name, errors="error feedback")
 
-    def _tell(self, text: str) -> None:
-        if self._announces and logs_for_host(self._world):
-            logger.info("%s", text)
+    def report_steps(self, before_pass: Callable[[], None], after_step: Callable[[], None]) -> None:
+        self._before_pass = before_pass
+        self._after_step = after_step
 
-    def close(self) -> None:
-        """Leaves the engines to DeepSpeed."""
-        for attached in list(self._engines):
-            attached.close()
-        self._engines.clear()
-        if self.account is not None:
-            self.account.close()
+    def _replace_in_stage_3(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
+        engine = self._engine
+        weights = Stage3Weights(engine, exchange, baseline, undo)
+        undo.enter_context(wrapped(engine, "destroy", self._destroy))
+        if trains(engine):
+            Stage3Gradients(engine, exchange, weights.copy_bytes, baseline, undo)
+            return exchange.description(weights.copy_bytes)
+        if not exchange.keeps_a_copy:
+            return "the weights of a frozen engine travel whole in every gather, because no copy of them is kept"
+        size = readable_bytes(weights.copy_bytes)
+        return f"the weights of a frozen engine travel only if they change. Their copy takes {size} in each process"
 
-    def log_the_gain(self) -> None:
-        """One process may call it alone."""
-        if self.account is not None:
-            self.account.log_the_gain()
+    def _replace_in_flat_groups(self, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> str:
+        engine = self._engine
+        groups = [FlatGroup(engine.optimizer, index, exchange.hosts) for index in range(len(engine.optimizer.bit16_groups))]
+        are_as_expected = all(group.is_as_deepspeed_has_it() for group in groups)
+        what = "" if are_as_expected else "it lays out the partitions in a way that disttrain does not know"
+        refuse_a_difference(exchange, "all-gather", library(), what)
+        FlatWeights(engine, groups, exchange, baseline, undo)
+        self._flat_gradients = FlatGradients(engine, groups, exchange, baseline, undo)
+        size = readable_bytes(self._flat_gradients.sums_bytes)
+        return (f"the optimizer stays sharded over {exchange.how_gradients_travel}, and {HOW_WEIGHTS_TRAVEL}. The "
+                f"host's sums of the gradients take {size} in each process")  # fmt: skip
+
+    def _before_forward(self, *_: Any) -> None:
+        if torch.is_grad_enabled():
+            self._before_pass()
+        if self._flat_gradients is not None:
+            self._flat_gradients.before_forward()
+
+    def _step(self, step: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """A loop may call it after every pass. The optimizer steps only after a step's last."""
+        steps_before = self._engine.global_steps
+        step(*args, **kwargs)
+        if self._engine.global_steps > steps_before:
+            self._after_step()
+
+    def _destroy(self, destroy: Callable[[], None]) -> None:
+        self.close()
+        destroy()
+
+
+def after_each_new_engine(call: Callable[[Any], None]) -> AbstractContextManager[None]:
+    """Context in which ``call`` gets each engine that the program builds."""
+    from deepspeed import DeepSpeedEngine
+
+    original = DeepSpeedEngine.__init__
+
+    def initialize(engine: Any, /, *args: Any, **kwargs: Any) -> None:
+        initialize_anew(original, engine, *args, **kwargs)
+        call(engine)
+
+    return replaced(DeepSpeedEngine, "__init__", initialize)
+
+
+def initialize_anew(initialize: Callable[..., None], engine: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Calls an engine's ``__init__``. An earlier engine of the same model gives up its route first."""
+    earlier = attached_engine_of(kwargs.get("model"))
+    if earlier is not None:
+        earlier.close()
+    initialize(engine, *args, **kwargs)
+
+
+def attached_engine_of(module: Any) -> EngineRoute | None:
+    attached = _ATTACHED.get(module) if isinstance(module, nn.Module) else None
+    return None if attached is None else attached()

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.deepspeed.accumulated import AccumulatedGradients, refuse_a_write
 from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.stage3_shards import rows_of, shard_entries, without_padding

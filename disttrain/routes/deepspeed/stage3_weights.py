@@ -23,7 +23,7 @@ from torch.compiler import disable as uncompiled
 from disttrain.core.batching import in_batches
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.gathered_parameters import skip_needless_broadcasts
 from disttrain.routes.deepspeed.stage3_shards import own_row, shard_bytes, shard_entries, whole_parameters

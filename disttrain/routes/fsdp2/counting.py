@@ -11,12 +11,28 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from disttrain.core.dtensors import fsdp_modules_of
+from disttrain.routes.base import Route
 from disttrain.routes.fsdp2.inner import fsdp_groups_of, is_a_default
+from disttrain.routes.program_traffic import ProgramTraffic, ranks_by_the_launcher
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes
+from disttrain.worlds.world import World
 
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # their names before torch 2.13
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+
+
+class CountedCollectives(Route):
+    """Leaves FSDP its collectives for a ``module`` that is sharded over several hosts, and only counts them."""
+
+    def __init__(self, module: nn.Module, world: World) -> None:
+        super().__init__(world)
+        if not has_own_collectives(module):
+            trained: Any = next(parameter for parameter in module.parameters() if parameter.requires_grad)
+            count_exchanges(module, trained.device_mesh, world.traffic)
+
+    def program_traffic(self) -> ProgramTraffic:
+        return ProgramTraffic(self.world.traffic, ranks_by_the_launcher() or frozenset([dist.get_rank()]))
 
 
 def count_exchanges(module: nn.Module, mesh: Any, traffic: Traffic, rounded: bool = False) -> None:

@@ -334,3 +334,8 @@ def watching_reductions(note: Callable[[Reduction, list[Tensor]], None]) -> Iter
 
     with replaced(import_module(GROUPS), "foreach_reduce", watched):
         yield
+
+
+def has_replicas(module: nn.Module) -> bool:
+    """Returns whether FSDP all-reduces any of a module's gradients between replicas, as on a hybrid mesh with several rows."""
+    return any(fsdp_group.num_replicas > 1 for fsdp_group in fsdp_groups_of(module))

@@ -1,61 +1,37 @@
-"""Reads and writes the parameters of a module that ``fully_shard`` has sharded, and moves them to and from their shard owners.
+"""Reads and writes the parameters of a module that ``fully_shard`` has sharded."""
 
-FSDP gives each process some rows of every parameter, but a strategy may need whole matrices. So `driver/sharded/division.py`
-assigns each parameter, or a slice of its rows, to one process.
-"""
-
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from disttrain.core.batching import in_batches
 from disttrain.core.dtensors import gathered, is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import check_alike
-from disttrain.driver.sharded.division import OwnedSlice
 from disttrain.routes.fsdp2.autocast import free_autocast_copies
 from disttrain.routes.fsdp2.inner import fsdp_groups_of
 from disttrain.routes.fsdp2.unused import reduce_unused_parameters
 from disttrain.worlds.same_start import sync_initial_state
 from disttrain.worlds.shard_group import ShardGroup
-from disttrain.worlds.shards import Cut, ShardHolders
+from disttrain.worlds.shards import ShardHolders
 from disttrain.worlds.torch_world import TorchWorld
 
-MOVED_ENTRIES = 2**24
-"""About this many entries of the model move between shards and shard owners at a time."""
 OTHER_PARALLELISM = (
     "the model has tensor or expert parallelism, which only the command supports: remove the call of disttrain, and put "
     "`disttrain attach` before the program's launcher"
 )
-Shards = Mapping[str, Tensor]
-
-
-class _Batch(NamedTuple):
-    """The slices that one all-to-all moves between FSDP's shards and their shard owners.
-
-    Attributes:
-        cuts: for each slice, the axis along which FSDP has sharded it, and how much each process has.
-        shard_owners: for each slice, the rank that keeps it whole.
-        shard_views: for each slice, this process's shard of it.
-        vector_views: views of this process's vector, only for the slices that it owns.
-    """
-
-    cuts: list[Cut]
-    shard_owners: list[int]
-    shard_views: list[Tensor]
-    vector_views: list[Tensor]
 
 
 class ShardedModel:
-    """The parameters of a sharded module. All processes must call :meth:`read`, :meth:`write` and :meth:`one_by_one` alike.
+    """The parameters of a sharded module. All processes must call :meth:`one_by_one` alike.
 
     Raises a ValueError unless all trained parameters have one dtype, and are sharded over all processes of the ``shard_group``.
     In a hybrid mesh, the shard group is one row. The shards must lie on the mesh's device, unless FSDP ``may_offload`` them.
 
     Attributes:
         holders: the processes that hold the shards. Its ``collect`` gathers tensors onto their owners, and ``spread`` scatters.
+        cuts: for each trained parameter, the axis along which FSDP has sharded it, and how much each process has.
         like: an empty tensor with the dtype and device of the shards.
         after_writing: is called whenever this class has changed the parameters' shards.
     """
@@ -76,8 +52,7 @@ class ShardedModel:
         first = next(iter(self.trained.values()))
         self.holders = ShardHolders(first.device_mesh, first.device_mesh.ndim - 1)
         self.like = shard_of(first).new_empty(0)
-        # A cut says along which axis FSDP has sharded a parameter, and how much of it each process has.
-        self._cuts = {name: self.holders.cut(p.shape, p.placements[-1].dim) for name, p in self.trained.items()}
+        self.cuts = {name: self.holders.cut(p.shape, p.placements[-1].dim) for name, p in self.trained.items()}
 
     def reshard(self) -> None:
         reshard(self._module)
@@ -90,40 +65,8 @@ class ShardedModel:
     def overwrite(self, name: str, whole: Tensor) -> None:
         """Sets this process's shard of a parameter from the values of the ``whole`` parameter."""
         self.reshard()
-        shard_of(self.trained[name]).copy_(self._cuts[name].parts(whole)[self.holders.rank])
+        shard_of(self.trained[name]).copy_(self.cuts[name].parts(whole)[self.holders.rank])
         self.after_writing()
-
-    # --- between shards and shard owners -----------------------------------------------------------------------------
-
-    def read(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None = None) -> None:
-        """Copies ``slices`` from the shards into the vector ``x`` of their shard owners.
-
-        ``shards`` replaces the parameters as the source, by tensors of the same shapes, such as their gradients.
-        """
-        for cuts, shard_owners, shard_views, vector_views in self._batches(slices, x, shards):
-            for view, whole in zip(vector_views, self.holders.collect(cuts, shard_owners, shard_views), strict=True):
-                view.copy_(whole)
-
-    def write(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None = None) -> None:
-        """Copies ``slices`` back from the shard owners' vectors ``x`` into the shards: the reverse of :meth:`read`."""
-        self.reshard()
-        for cuts, shard_owners, shard_views, vector_views in self._batches(slices, x, shards):
-            for view, values in zip(shard_views, self.holders.spread(cuts, shard_owners, vector_views, x), strict=True):
-                view.copy_(values)
-        if shards is None:
-            self.after_writing()
-
-    def _batches(self, slices: Sequence[OwnedSlice], x: Tensor, shards: Shards | None) -> Iterator[_Batch]:
-        """Yields the arguments of one all-to-all after another."""
-        rank = self.holders.rank
-        shards = shards or self.trained
-        for batch in in_batches(slices, lambda owned_slice: owned_slice.in_model.numel, MOVED_ENTRIES):
-            ranges = [(owned_slice.in_model.name, owned_slice.rows) for owned_slice in batch]
-            cuts = [self._cuts[name].of_rows(*rows) for name, rows in ranges]
-            shard_owners = [owned_slice.shard_owner for owned_slice in batch]
-            shard_views = [shard_of(shards[name])[self._cuts[name].rows_at(rank, *rows)] for name, rows in ranges]
-            vector_views = [owned_slice.at_owner.of(x[0]) for owned_slice in batch if owned_slice.shard_owner == rank]
-            yield _Batch(cuts, shard_owners, shard_views, vector_views)
 
     # --- this process's shards ---------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.fsdp2.inner import FSDPGroup, ShardedParameter, default_all_gather, fsdp_groups_of
 from disttrain.routes.full_shard import fsdp_groups as fsdp
 from disttrain.routes.refusals import refuse_graph_capture

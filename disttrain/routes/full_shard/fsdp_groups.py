@@ -10,7 +10,7 @@ from torch import nn
 from disttrain.compression.messages.shards import RowOfShards, Shard
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError
-from disttrain.routes.fsdp2.inner import FSDPGroup, ShardedParameter, fsdp_groups_of
+from disttrain.routes.fsdp2.inner import FSDPGroup, ShardedParameter
 
 FSDP2 = f"FSDP2 in torch {torch.__version__}"
 TORCHS_OWN = "torch.distributed.fsdp."
@@ -18,11 +18,6 @@ OWN_COLLECTIVE = (
     "the program gives FSDP its own {collective} ({kind}), and the strategy would replace it: remove that call of "
     "set_custom_{setter}, or use the strategy ddp"
 )
-
-
-def has_replicas(module: nn.Module) -> bool:
-    """Returns whether FSDP all-reduces any of a module's gradients between replicas, as on a hybrid mesh with several rows."""
-    return any(fsdp_group.num_replicas > 1 for fsdp_group in fsdp_groups_of(module))
 
 
 def outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:

@@ -13,7 +13,7 @@ from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.fsdp2.inner import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
 from disttrain.routes.full_shard import fsdp_groups as fsdp
 from disttrain.routes.partial_gradients import PartialGradients

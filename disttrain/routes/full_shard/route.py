@@ -1,4 +1,4 @@
-"""The route of a model that FSDP2 shards over several hosts. Every entry point builds it by :func:`route_for_a_full_shard`.
+"""The route of a model that FSDP2 shards over several hosts.
 
 The program keeps its mesh. The route reads each FSDP group's own process group, so tensor and expert parallelism need nothing of
 it. Other sharded models on the same processes, such as a frozen reference, get a copy of their weights too, which travels once.
@@ -7,12 +7,10 @@ In a step that accumulates gradients, the sums for other hosts wait for the last
 the loop has called FSDP's ``set_requires_all_reduce`` or ``set_is_last_backward``.
 """
 
-from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 from weakref import WeakSet
 
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
@@ -20,26 +18,21 @@ from torch.optim import Optimizer
 
 from disttrain.compression.base import DTYPES
 from disttrain.core.dtensors import fsdp_modules_of
-from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
-from disttrain.core.parameters import exchange_device
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.optim import MatrixOptimizer
-from disttrain.routes.account import BaselineTraffic
-from disttrain.routes.base import GradientRoute, TrainingLoop
+from disttrain.routes.base import BaselineTraffic, LossScale, Route, RouteSetup, TrainingLoop
 from disttrain.routes.fsdp2.inner import FSDPGroup, fsdp_groups_of, sharded_modules
 from disttrain.routes.full_shard import fsdp_groups as fsdp
 from disttrain.routes.full_shard.all_gather import GatheredWeights, gathered_weights_of
 from disttrain.routes.full_shard.reduce_scatter import Discards, ReduceScatter
-from disttrain.routes.handshake import handshake_for_attach
+from disttrain.routes.handshake import connect
 from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
-from disttrain.routes.program_traffic import ranks_nearby
-from disttrain.routes.refusals import refuse_compiled_autograd, refuse_other_accelerators
+from disttrain.routes.refusals import refuse_compiled_autograd, refuse_other_accelerators, refuse_what_needs_an_optimizer
 from disttrain.routes.shard_exchange.exchange import EACH_PASS, FullShard, processes_per_host
 from disttrain.routes.shard_exchange.passes import is_in_backward
 from disttrain.strategies.every_step import InGroupsConfig
-from disttrain.worlds import TorchWorld
-from disttrain.worlds.process.rendezvous import prepare_gloo
-from disttrain.worlds.traffic import Traffic
+from disttrain.worlds import StackedWorld
 
 ON_ONE_HOST = (
     "the model is sharded inside one host, so FSDP keeps its own collectives, and {name} changes nothing. To compress on a slow "
@@ -62,36 +55,32 @@ OPTIMIZER_SENDS = (
 )
 
 
-def route_for_a_full_shard(
-    module: nn.Module, config: InGroupsConfig, traffic: Traffic, seed: int = 0, precision: str | None = None
-) -> "FullShardRoute | None":
-    """Returns the route for a module without replicas, which counts into ``traffic``; None if no FSDP group is on several hosts.
+def begin(module: nn.Module, setup: RouteSetup, undo: ExitStack) -> Route:
+    """Connects the processes of each of the module's FSDP groups. If none is on several hosts, FSDP keeps its collectives."""
+    config = setup.config
+    refuse_what_needs_an_optimizer(config)
+    assert isinstance(config, InGroupsConfig)
+    exchanges = {}
+    by_ranks = {_ranks_of(fsdp_group): fsdp_group for fsdp_group in fsdp_groups_of(module)}
+    for ranks, fsdp_group in by_ranks.items():
+        if len(ranks) < 2:
+            continue
+        world, seed = connect(fsdp_group.process_group, fsdp_group.device, setup)
+        if processes_per_host(world, config) < world.size:
+            refuse_other_accelerators(fsdp_group.device)
+            refuse_compiled_autograd()
+            exchanges[ranks] = FullShard(world, config, seed)
+    return FullShardRoute(module, exchanges, setup.precision, undo) if exchanges else _OnOneHost(config.name)
 
-    All processes that share the module must call it. Only a config's run has a ``precision``, which is that of its autocast.
-    """
-    by_ranks: dict[tuple[int, ...], FullShard | None] = {}
-    for fsdp_group in fsdp_groups_of(module):
-        ranks = _ranks_of(fsdp_group)
-        if len(ranks) > 1 and ranks not in by_ranks:
-            by_ranks[ranks] = _connect(fsdp_group, config, traffic, seed)
-    exchanges = {ranks: exchange for ranks, exchange in by_ranks.items() if exchange is not None}
-    return FullShardRoute(module, exchanges, traffic, precision) if exchanges else None
 
+class _OnOneHost(Route):
+    def __init__(self, strategy: str) -> None:
+        super().__init__(StackedWorld(1))
+        self._strategy = strategy
 
-def _connect(fsdp_group: FSDPGroup, config: InGroupsConfig, traffic: Traffic, seed: int) -> FullShard | None:
-    group = fsdp_group.process_group
-    prepare_gloo(group)
-    world = TorchWorld(group, traffic=traffic, device=exchange_device(fsdp_group.device))
-    spans_hosts = traffic.spans_hosts
-    handshake_for_attach(world, None, config, steps=None, seed=seed)
-    traffic.spans_hosts |= spans_hosts  # an earlier FSDP group may span hosts, even if this one does not
-    with users_mistakes(f"strategy {config.name}: "):
-        config.check_world(world.size)
-    if processes_per_host(world, config) == world.size:
-        return None
-    refuse_other_accelerators(fsdp_group.device)
-    refuse_compiled_autograd()
-    return FullShard(world, config, seed)
+    @property
+    def description(self) -> str:
+        return ON_ONE_HOST.format(name=self._strategy)
 
 
 def _ranks_of(fsdp_group: FSDPGroup) -> tuple[int, ...]:
@@ -99,7 +88,7 @@ def _ranks_of(fsdp_group: FSDPGroup) -> tuple[int, ...]:
     return () if group is None else tuple(dist.get_process_group_ranks(group))
 
 
-class FullShardRoute(GradientRoute):
+class FullShardRoute(Route):
     """Replaces FSDP's two collectives in a ``module``, until :meth:`close`. The module keeps this object alive.
 
     On a GPU, FSDP reduces in a thread of autograd, while the loop's thread waits. There is no lock.
@@ -112,14 +101,12 @@ class FullShardRoute(GradientRoute):
     _can_defer: bool | None = None  # is decided in the first pass that is not a step's last
 
     def __init__(
-        self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], traffic: Traffic, precision: str | None
+        self, module: nn.Module, exchanges: dict[tuple[int, ...], FullShard], precision: str | None, undo: ExitStack
     ) -> None:
         self._module = module
         self._exchanges = exchanges
         self._first = next(iter(exchanges.values()))
-        self._undo = ExitStack()
-        self.traffic = traffic
-        self.nearby = ranks_nearby(self._first.world)
+        super().__init__(self._first.world, undo)
         self.baseline = BaselineTraffic("FSDP2", is_estimate=True)
         self._fsdp_groups = self._exchanges_of(module)
         self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
@@ -129,12 +116,14 @@ class FullShardRoute(GradientRoute):
         for fsdp_group in self._fsdp_groups:
             fsdp.refuse_own_collectives(fsdp_group)
         self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, True, DTYPES.get(precision or ""))
+        undo.callback(self._free_the_copies)
         self._first.note_float32(self._weights.trained_entries, IN_BFLOAT16 if precision is None else CONFIG_IN_BFLOAT16)
         self._discards = Discards()
         self._discards.scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
         for fsdp_module in fsdp.outermost(fsdp_modules_of(module)):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
+        self._include_other_models()
 
     def _scatter_for(self, number: int, fsdp_group: FSDPGroup) -> ReduceScatter:
         names = [f"parameter {index} of block {number}" for index in range(len(fsdp_group.parameters))]
@@ -150,24 +139,22 @@ class FullShardRoute(GradientRoute):
         return self._first.description(self._weights.copy_bytes)
 
     @property
-    def keeps_errors(self) -> bool:
-        return self._first.keeps_errors
+    def error_feedback(self) -> str:
+        return "error feedback" if self._first.keeps_errors else ""
 
-    def follow_the_scale(self, loss_scale: Callable[[torch.device], Tensor | float]) -> None:
-        device = self._first.world.device
+    def set_loss_scale(self, loss_scale: LossScale) -> None:
+        device = self.world.device
         for exchange in self._exchanges.values():
             exchange.loss_scale = lambda: loss_scale(device)
 
-    def close(self) -> None:
-        """Gives FSDP its own collectives back, and frees the copies."""
+    def _free_the_copies(self) -> None:
         self._is_closed = True
-        self._undo.close()
         for weights in [self._weights, *self._others]:
             weights.close()
 
     # --- other models --------------------------------------------------------------------------------------------------
 
-    def include_other_models(self) -> None:
+    def _include_other_models(self) -> None:
         """Replaces the all-gathers of each new sharded model that has no route, if its processes are among ours."""
         new = [module for module in sharded_modules() if module not in self._seen]
         self._seen.update(new)
@@ -191,7 +178,7 @@ class FullShardRoute(GradientRoute):
             self._has_a_new_pass = True
             self._sharded_ids = None
             self._discards.before_forward()
-            self.include_other_models()
+            self._include_other_models()
 
     def _defers(self, fsdp_group: FSDPGroup) -> bool:
         """Runs before each reduction, and returns whether its sums for other hosts are deferred to a later pass."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from disttrain.routes.account import BaselineTraffic
+from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.fsdp2.inner import FSDPGroup, fsdp_groups_of
 from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_bytes
 

@@ -8,16 +8,16 @@ from torch import Tensor, nn
 
 from disttrain.core.wrapping import replaced
 from disttrain.routes.fsdp2.inner import FSDPGroup
+from disttrain.routes.hybrid.in_backward import HybridRoute
 from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.routes.hybrid.proof import ReductionProof
 from disttrain.routes.hybrid.replicas import ReplicaSwitch
-from disttrain.routes.hybrid.route import FSDPRoute
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.traffic import Moment, all_reduce_wire_bytes, moment_on
 from disttrain.worlds.world import World
 
 
-class OwnAllReduce(FSDPRoute):
+class OwnAllReduce(HybridRoute):
     """Lets FSDP average the replicas' gradients, and falls back on the base class in steps that need a weighted mean.
 
     Each forward pass sets the switch. If FSDP has averaged, the other overrides skip the base class's sending, and its check for
@@ -39,7 +39,7 @@ class OwnAllReduce(FSDPRoute):
 
     def _count_equally(self) -> bool:
         """Returns whether all shard groups have the same weight in this step's mean, as FSDP's all-reduce assumes."""
-        return self._strategy.context.gradient_weights is None and (self._loop is None or self._loop.balancer.row.is_even)
+        return self.strategy.context.gradient_weights is None and (self._loop is None or self._loop.has_even_shares)
 
     def _before_forward(self, fsdp_module: nn.Module, arguments: Any) -> None:
         must_be_apart = not self._count_equally()
@@ -52,20 +52,18 @@ class OwnAllReduce(FSDPRoute):
             super()._after_reduction(parameter)
         else:
             self._is_averaged = True
+            self._missing_here = []
             self._has_left_a_step = True
 
     @property
     def are_means(self) -> bool:
         return self._is_averaged or super().are_means
 
-    def _missing(self) -> list[str]:
-        return [] if self._is_averaged else super()._missing()
-
-    def _exchange(self, has_gradients: bool) -> Tensor:
-        if not self._is_averaged:
-            return super()._exchange(has_gradients)
-        self._is_averaged = False
-        return self._norm_of_the_means()
+    def _complete_the_exchange(self, has_gradients: bool) -> None:
+        if self._is_averaged:
+            self._is_averaged = False
+        else:
+            super()._complete_the_exchange(has_gradients)
 
 
 class _CountedAllReduce:

@@ -1,9 +1,7 @@
-"""Presents one process's FSDP shards to a strategy as its model, and saves that strategy's state.
+"""Presents one process's FSDP shards to a strategy as its model.
 
-`driver/sharded/part.py` chooses this among fixed hosts with equally many processes. Each process then averages the gradients of
-its shards with its peers in the other hosts. The strategy never moves weights, so its vector has no memory.
-
-Under the reducer ``two_phase``, each host also keeps a server error (`compression/feedback/server_errors.py`).
+That serves fixed hosts with equally many processes. Each process averages the gradients of its shards with its peers in the other
+hosts. The strategy never moves weights, so its vector has no memory.
 """
 
 from torch import Tensor, nn
@@ -12,6 +10,8 @@ from disttrain.core.dtensors import fsdp_modules_of, shard_of
 from disttrain.core.parameters import Layout, lay_out
 from disttrain.routes.fsdp2.model import ShardedModel
 from disttrain.routes.parameters import vector_without_memory
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.roles import DelegatesGradients
 from disttrain.worlds.model_part import ModelPart
 from disttrain.worlds.shard_group import ShardGroup
 from disttrain.worlds.sharded_world import ShardedWorld
@@ -53,3 +53,16 @@ class OwnShards(ModelPart):
     def norms(self, **vectors: Tensor) -> dict[str, float]:
         """Returns no norms for the strategy's metrics, because each would take a collective."""
         return {}
+
+
+def describe_the_shards(strategy: Strategy, model: ShardedModel) -> None:
+    """Tells a strategy about a sharded model, before it begins."""
+    strategy.context.parameters_outside_vector = model.trained
+    strategy.context.weights_have_16_bits = model.like.element_size() == 2
+
+
+def own_shards_of(strategy: Strategy) -> OwnShards | None:
+    """Returns the shards on which a strategy that has begun, or its delegate, averages gradients."""
+    delegated = strategy.shards if isinstance(strategy, DelegatesGradients) else None
+    part = (delegated or strategy).world.part
+    return part if isinstance(part, OwnShards) else None

@@ -19,10 +19,15 @@ from torch import Tensor
 from disttrain.core.errors import UserError
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.routes.fsdp2.inner import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
+from disttrain.routes.gradient_jobs import GradientJobs
 from disttrain.routes.hybrid.replicas import ReplicaSwitch
 from disttrain.routes.proofs import difference_of, marked_sample, sample_of
+from disttrain.strategies.base import Strategy
+from disttrain.strategies.delayed import Delayed
+from disttrain.strategies.in_groups import InGroups
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_reduce_wire_bytes
+from disttrain.worlds.world import Lane
 
 DIFFERS = (
     "disttrain's exchange does not give the gradients that FSDP's own all-reduce gives for {module_name}: {what}. No weight "
@@ -93,22 +98,23 @@ class ReductionProof:
         return self.switch.mesh.size(1)
 
     @torch.no_grad()
-    def run(self, average_: Callable[[Tensor], None], weight: Tensor | None) -> None:
-        """Raises a UserError in all processes if the two ways differ. All must call it, when FSDP's backward has ended.
+    def run(self, strategy: Strategy, lane: Lane | None = None) -> None:
+        """Refuses hooks that would see other gradients than under FSDP alone. Until it has passed, it also compares the two ways.
 
-        If a host has not trained yet, this does nothing, and the next exchange calls it again.
-
-        Args:
-            average_: overwrites a tensor by the route's uncompressed mean over the hosts.
-            weight: this host's weight in that mean; None if all count equally.
+        All processes must call it when FSDP's backward has ended, and all raise the UserError. If a host has not trained yet, the
+        comparison is left to the next call. ``lane`` carries the means of a strategy that has no lanes of its own.
         """
+        self.switch.refuse_hooks()
+        if self.has_passed:
+            return
+        weight = strategy.context.gradient_weights
         if self._has_reduced and not self._calls:
             raise UserError(UNKNOWN.format(version=torch.__version__))
         calls = self._common_calls()
         for call in calls:
             sample = self._sample(call.entries)
             ours = self._reduced(call, sample, by_fsdp=False)
-            average_(ours)
+            _average_plainly_(ours, strategy, lane)
             theirs = self._reduced(call, sample if weight is None else sample * float(weight), by_fsdp=True)
             dtypes = [sample.dtype, ours.dtype, *(each for each in call.settings if isinstance(each, torch.dtype))]
             rounding = max(torch.finfo(dtype).eps for dtype in dtypes)
@@ -176,6 +182,22 @@ class ReductionProof:
             self._count(sample[0].nbytes)
         reduced: Tensor = parameter.sharded.grad
         return reduced.flatten()
+
+
+def _average_plainly_(gradient: Tensor, strategy: Strategy, lane: Lane | None) -> None:
+    """Overwrites a tensor by its uncompressed mean, which takes the way of the strategy's messages between the hosts."""
+    sender = strategy
+    if isinstance(strategy, Delayed):
+        strategy.settle()  # its exchange in flight uses the same lane
+        sender = strategy.inner
+    if isinstance(sender, InGroups):
+        assert sender.group_lanes is not None
+        [lane] = sender.group_lanes.across.values()
+    assert lane is not None
+    weights = strategy.context.gradient_weights
+    jobs = GradientJobs(strategy, lane, 1.0 if weights is None else float(weights), is_whole_pass=False)
+    jobs.add([None], [gradient])
+    jobs.finish().take()
 
 
 def _without_state(group: FSDPGroup, argument: Any) -> Any:

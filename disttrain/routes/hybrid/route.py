@@ -1,366 +1,141 @@
-"""The routes that average the gradients of a process's own shards with its peers in the other hosts: in backward, or late.
+"""Begins the route for a sharded model that each host has whole. A strategy replaces the all-reduce between those replicas."""
 
-FSDP calls a sharded parameter's gradient hooks once it has reduced that gradient inside the host. Those gradients go to the
-strategy at once, and the pass ends when their means are in place. So the loop sees what it sees under torch's hybrid sharding.
-A pass sends only what it has added to the step's earlier means (`added_gradients.py`). It sends nothing if FSDP reduces nothing,
-or if a driver knows that another pass follows.
-
-`driver/sharded/routing.py` installs these classes. In a pass, ``FSDPRoute`` runs ``_before_forward``, ``_begin_backward``,
-``_after_reduction`` for each parameter, and ``_end_backward``. With a driver, the optimizer's hook then calls ``_exchange``.
-"""
-
-from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass, field
-from functools import partial
-from typing import Any
+import socket
+from contextlib import ExitStack
 
 import torch
-from torch import Tensor, nn
-from torch.autograd import Variable
-from torch.compiler import disable as uncompiled
-from torch.utils._pytree import tree_leaves
+import torch.distributed as dist
+from torch import nn
 
-from disttrain.core.dtensors import fsdp_modules_of
-from disttrain.core.errors import UserError, ending_with_the_message
-from disttrain.core.gradient_hooks import after_each_gradient
-from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.in_step.route import StepRoute
-from disttrain.routes.fsdp2.inner import fsdp_groups_of
-from disttrain.routes.gradient_jobs import GradientJobs
-from disttrain.routes.hybrid.added_gradients import AddedGradients
-from disttrain.routes.hybrid.ended_hosts import Next, agree_on_the_next
-from disttrain.routes.hybrid.own_shards import OwnShards
+from disttrain.core.admission import admit
+from disttrain.core.dtensors import is_sharded, reshard, shard_of
+from disttrain.core.errors import UserError, users_mistakes
+from disttrain.core.parameters import exchange_device
+from disttrain.routes.base import Route, RouteSetup, StrategyRoute
+from disttrain.routes.fsdp2.model import mesh_of, own_row
+from disttrain.routes.handshake import handshake_for_attach
+from disttrain.routes.hybrid.baseline import count_unattached_bytes
+from disttrain.routes.hybrid.in_backward import HybridRoute
+from disttrain.routes.hybrid.own_all_reduce import OwnAllReduce
+from disttrain.routes.hybrid.own_shards import OwnShards, describe_the_shards, own_shards_of
 from disttrain.routes.hybrid.proof import ReductionProof
-from disttrain.routes.optimizer_steps import WaitingMeans
-from disttrain.routes.partial_gradients import PartialGradients
-from disttrain.routes.refusals import refuse_graph_capture
+from disttrain.routes.hybrid.replicas import ReplicaSwitch
+from disttrain.routes.refusals import refuse_compiled_autograd, refuse_other_accelerators, refuse_what_needs_an_optimizer
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.delayed import Delayed
-from disttrain.strategies.in_groups import InGroups
-from disttrain.worlds.shards import placed_like
-from disttrain.worlds.world import Lane
+from disttrain.strategies.every_step import DDP
+from disttrain.strategies.needs import SHARDED, refuse_unmet
+from disttrain.strategies.roles import DelegatesGradients, delays_gradients
+from disttrain.worlds import TorchWorld
+from disttrain.worlds.process.rendezvous import prepare_gloo
+from disttrain.worlds.process.sharding import divide
+from disttrain.worlds.same_start import make_equal
+from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
+from disttrain.worlds.sharded_world import ShardedWorld
 
-OUTSIDE_BACKWARD = (
-    "FSDP reduces gradients in finalize_backward(), and the strategy can average them only in a backward pass: remove "
-    "set_manual_backward_finalization, or use the strategy ddp"
+OTHER_MESH = (
+    "FSDP has replicas of the model, and its mesh has further axes or only some of the processes, as with tensor or pipeline "
+    "parallelism. disttrain cannot tell which of them average their gradients: shard over all of the data-parallel processes"
 )
-REDUCED_AGAIN = (
-    "FSDP has reduced {} again after it was sent: let one backward pass follow a step's forward passes, or set delay=1"
-)
 
 
-class ShardsInTheStep(StepRoute):
-    """Hands all gradients to the strategy in the step, as a delay needs it.
+class ReplicasApart(StrategyRoute):
+    """Only keeps FSDP from averaging between the hosts. It is for a driver, whose strategy sends in the step, or no gradients.
 
-    There is a ``proof`` if the route takes the place of FSDP's own all-reduce.
+    Attributes:
+        shards: those whose gradients go straight to the other hosts; None if none do.
+        proof: exists if that takes the place of FSDP's own all-reduce.
     """
 
-    def __init__(self, strategy: Strategy, part: OwnShards, proof: ReductionProof | None) -> None:
-        super().__init__(strategy, lambda: part.model.trained)
-        self._part = part
-        self._proof = proof
-
-    def _exchange(self, has_gradients: bool) -> Tensor:
-        """Swaps the gradients for the previous step's means, and returns their norm. The base class's ``exchange`` calls it."""
-        self._prove()
-        self._swap(has_gradients)
-        return self._norm_of_the_means()
-
-    def _norm_of_the_means(self) -> Tensor:
-        assert self._loop is not None
-        return self._loop.weights.norm([parameter.grad for parameter in self._parameters.values() if parameter.grad is not None])
-
-    def _prove(self) -> None:
-        """Refuses hooks that would see other gradients than under FSDP alone. The first exchange also runs the proof."""
-        if self._proof is None:
-            return
-        self._proof.switch.refuse_hooks()
-        if not self._proof.has_passed:
-            self._proof.run(self._average_plainly_, self._strategy.context.gradient_weights)
-
-    def _average_plainly_(self, gradient: Tensor) -> None:
-        """Overwrites a tensor by its uncompressed mean, which takes the way of the strategy's messages between the hosts."""
-        if isinstance(self._strategy, Delayed):
-            self._strategy.settle()  # its exchange in flight uses the same lane
-        jobs = self._new_jobs(self._lane_between_hosts(), is_whole_pass=False)
-        jobs.add([None], [gradient])
-        jobs.finish().take()
-
-    def _lane_between_hosts(self) -> Lane:
-        sender = self._strategy.inner if isinstance(self._strategy, Delayed) else self._strategy
-        assert isinstance(sender, InGroups)
-        assert sender.group_lanes is not None
-        [lane] = sender.group_lanes.across.values()
-        return lane
-
-    def _new_jobs(self, lane: Lane, passes: int = 1, is_whole_pass: bool = True) -> GradientJobs:
-        """Hosts may differ in their number of ``passes``, so each sends its mean, times its weight."""
-        return GradientJobs(self._strategy, lane, self._weight / passes, is_whole_pass)
-
-    def _own_gradient(self, name: str) -> Tensor:
-        """Returns the contiguous memory of a parameter's gradient in this process. A missing gradient becomes zero."""
-        parameter: Any = self._parameters[name]
-        gradient: Any = torch.zeros_like(parameter) if parameter.grad is None else placed_like(parameter.grad, parameter)
-        if not gradient.to_local().is_contiguous():
-            gradient = torch.zeros_like(parameter).copy_(gradient)
-        if gradient is not parameter.grad:
-            parameter.grad = gradient
-        return gradient.to_local()
+    def __init__(self, strategy: Strategy, shards: OwnShards | None, proof: ReductionProof | None, undo: ExitStack) -> None:
+        super().__init__(strategy, undo)
+        self.shards = shards
+        self.proof = proof
 
 
-@dataclass
-class _Sending:
-    """An exchange under way. It keeps the gradients, which FSDP's other hooks may take from their parameters."""
+def begin(module: nn.Module, setup: RouteSetup, undo: ExitStack) -> Route:
+    strategy = setup.strategy or _begin_strategy(module, setup)
+    refuse_compiled_autograd()
+    shards = own_shards_of(strategy)
+    mesh = next(parameter for parameter in module.parameters() if parameter.requires_grad).device_mesh  # type: ignore[attr-defined]
+    proof = None
+    if mesh.ndim > 1 and mesh.size(0) > 1:
+        switch = ReplicaSwitch(module, undo)
+        switch.keep_apart()
+        if shards is not None and mesh.size(0) == strategy.world.size:  # the route takes the place of exactly that all-reduce
+            proof = ReductionProof(switch, strategy.world.traffic, undo)
+    route = _route_for_shards(module, strategy, shards, proof, undo)
+    route.baseline = count_unattached_bytes(module, undo)
+    return route
 
-    jobs: GradientJobs
-    gradients: dict[str, Any] = field(default_factory=dict)
+
+def _route_for_shards(
+    module: nn.Module, strategy: Strategy, shards: OwnShards | None, proof: ReductionProof | None, undo: ExitStack
+) -> Route:
+    if shards is None:
+        return ReplicasApart(strategy, None, None, undo)
+    if proof is not None and isinstance(strategy, DDP):
+        return OwnAllReduce(module, strategy, shards, proof, undo)
+    refuse_other_accelerators(next(module.parameters()).device)
+    may_change = isinstance(strategy, DelegatesGradients)  # as `auto` does, which may send no gradients at all
+    if proof is not None and not may_change:
+        proof.switch.refuse_hooks()
+    if may_change or delays_gradients(strategy):
+        return ReplicasApart(strategy, shards, proof, undo)
+    return HybridRoute(module, strategy, shards, proof, undo)
 
 
-class FSDPRoute(ShardsInTheStep):
-    """Sends gradients during backward. Its hooks stay until ``undo`` is closed. All processes must make the same passes.
+def _begin_strategy(module: nn.Module, setup: RouteSetup) -> Strategy:
+    """Begins a strategy among the replicas of a hybrid mesh, for a program without a driver."""
+    config = setup.config
+    refuse_what_needs_an_optimizer(config)
+    if not has_a_plain_hybrid_mesh(module):
+        raise UserError(OTHER_MESH)
+    admit(module, keeps_its_memory=True)
+    prepare_gloo()
+    everybody = TorchWorld(device=_device_of(module))
+    groups = divide(everybody, meshes_of_all(everybody, module, setup.seed), WAIT_FOR_THE_LEADER, setup.traffic)
+    world = ShardedWorld(ShardGroup(groups.shard_group), groups.leaders, everybody.device, groups.peers, setup.traffic)
+    seed = world.once(lambda outer: handshake_for_attach(outer, None, config, steps=None, seed=setup.seed))
+    with users_mistakes():
+        refuse_unmet(config.needs(), SHARDED)
+        shards = OwnShards(module, world.shard_group)
+        strategy = config.build()
+        strategy.context.find_unused_parameters = True  # FSDP allows them without being told
+        shards.show_to(world)
+        describe_the_shards(strategy, shards.model)
+        strategy.begin(shards.x, shards.layout, world, seed)
+    return strategy
 
-    On a GPU, the gradient hooks run in a thread of autograd, while the loop's thread waits. There is no lock.
+
+def has_a_plain_hybrid_mesh(module: nn.Module) -> bool:
+    """Returns whether a sharded module has a mesh of all processes with two axes."""
+    reshard(module)
+    mesh = mesh_of(module)
+    return bool(mesh.size() == dist.get_world_size() and mesh.ndim == 2)
+
+
+def start_replicas_alike(module: nn.Module) -> int:
+    """Gives all replicas the first one's weights, and returns the bytes sent. A program may seed each process differently."""
+    world = TorchWorld(mesh_of(module).get_group(0), device=_device_of(module))
+    make_equal({name: shard_of(each) for name, each in module.named_parameters() if is_sharded(each)}, world, what="weights")
+    return world.traffic.wire_bytes
+
+
+def _device_of(module: nn.Module) -> torch.device:
+    return exchange_device(next(module.parameters()).device)
+
+
+def meshes_of_all(everybody: TorchWorld, module: nn.Module, seed: int) -> list[tuple[int, ...]]:
+    """Returns the ranks of each process's mesh.
+
+    A process that has not sharded its model is in ``handshake_for_attach`` now. This exchange matches the first one there, with
+    its keys ``host`` and ``seed``, so that this mistake raises an error and does not hang.
     """
-
-    def __init__(
-        self, module: nn.Module, strategy: Strategy, part: OwnShards, proof: ReductionProof | None, undo: ExitStack
-    ) -> None:
-        super().__init__(strategy, part, proof)
-        # strategy.gradients is the lane of a strategy with its own reduction. It is None if the plain mean will do.
-        self._lane = strategy.gradients or strategy.world.lane("gradients", in_step=True)
-        self._order = part.layout.params[::-1]  # backward's usual order; it is fixed, because all hosts must send alike
-        self._calls = Counter[nn.Module]()  # each FSDP module's forward passes since the last backward
-        self._reductions = Counter[str]()  # of each parameter, in this backward pass
-        self._sending: _Sending | None = None
-        self._in_backward = False
-        self._has_grad = False  # whether the outermost forward pass has begun with gradients enabled
-        self._may_send = False  # whether this backward pass sends
-        self._has_exchanged = False  # whether this step has had an exchange; only a driver knows of steps
-        self._was_sent = False  # whether the present gradients have had one
-        self._has_unsent = False  # whether FSDP has reduced any gradient since the last exchange
-        self._missing_here: list[str] = []  # the parameters that had no gradient in this host before the exchange
-        self._waiting = WaitingMeans(undo)
-        self._added = AddedGradients()
-        self._partial = PartialGradients()  # a Trainer's earlier passes leave such gradients to its callbacks
-        fsdp_modules = fsdp_modules_of(module)
-        inner = {child for fsdp_module in fsdp_modules for child in fsdp_modules_of(fsdp_module)[1:]}
-        self._roots = [fsdp_module for fsdp_module in fsdp_modules if fsdp_module not in inner]
-        for fsdp_module in fsdp_modules:
-            handle = fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward)))
-            undo.callback(handle.remove)
-        for root in self._roots:
-            handle = root.register_forward_hook(UncopiedHook(uncompiled(self._after_forward)))
-            undo.callback(handle.remove)
-        self._names = {id(parameter): name for name, parameter in self._parameters.items()}
-        after_each_gradient(self._parameters.values(), self._after_reduction, undo)
-        for group in fsdp_groups_of(module):
-            undo.enter_context(group.around_reducing(partial(self._post_backward, [each.sharded for each in group.parameters])))
-
-    @property
-    def waits_for_the_step(self) -> bool:
-        return False
-
-    def _lane_between_hosts(self) -> Lane:
-        return super()._lane_between_hosts() if isinstance(self._strategy, InGroups) else self._lane
-
-    @property
-    def are_means(self) -> bool:
-        return self._was_sent and not self._has_unsent
-
-    # --- forward and backward ----------------------------------------------------------------------------------------
-
-    def _before_forward(self, fsdp_module: nn.Module, _: Any) -> None:
-        """Counts an FSDP module's forward passes, because FSDP reduces it once for each.
-
-        Reentrant checkpointing runs an FSDP module under ``no_grad``. That pass counts too, if the model was called with
-        gradients.
-        """
-        refuse_graph_capture()
-        is_recomputing = torch._C._current_graph_task_id() >= 0  # checkpointing repeats forward passes inside backward
-        if fsdp_module in self._roots and not is_recomputing:
-            self._in_backward = False
-            self._has_grad = torch.is_grad_enabled()
-        elif is_recomputing and fsdp_module not in self._roots:  # reentrant checkpointing reduces in a backward pass of its own
-            self._begin_backward()
-        if not self._in_backward and (self._has_grad or torch.is_grad_enabled()):
-            self._calls[fsdp_module] += 1
-
-    def _after_forward(self, root: nn.Module, _: Any, output: Any) -> None:
-        for leaf in tree_leaves(output):
-            if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.register_hook(uncompiled(lambda _: self._begin_backward()))  # type: ignore[no-untyped-call]
-
-    def _post_backward(self, parameters: Sequence[Tensor], original: Callable[..., None], /, *arguments: Any) -> None:
-        """Runs FSDP's reduction of some ``parameters``."""
-        if torch._C._current_graph_task_id() >= 0:  # no output has begun the pass, if the loop calls only parts of the model
-            self._begin_backward()
-        with self._added.shown(parameters):
-            original(*arguments)
-
-    def _begin_backward(self) -> None:
-        """Decides whether this pass sends, and what. Only a pass's first call counts."""
-        if self._in_backward:
-            return
-        self._in_backward = True
-        self._sending = None
-        self._reductions.clear()
-        parameters = self._parameters.values()
-        if all(p.grad is None for p in parameters):  # the loop may have discarded a pass
-            self._was_sent = False
-            self._has_unsent = False
-        self._check_partial_gradients()
-        loop = self._loop
-        self._may_send = loop is None or (loop.completes and not loop.accumulates())
-        adds_to_means = self._may_send and not self._has_unsent
-        self._added = AddedGradients(self._waiting.among(parameters) if adds_to_means else ())
-        if self._may_send and loop is not None:
-            loop.weights.before_exchange(loop.counts.steps + 1)  # the step has not been counted yet
-        queue = Variable._execution_engine.queue_callback
-        # Queued from a callback, it runs after all that the pass itself will queue, such as FSDP's last reduction.
-        queue(lambda: queue(uncompiled(self._end_backward)))
-
-    @torch.no_grad()
-    def _after_reduction(self, parameter: Tensor) -> None:
-        """Sends the gradients that are complete now, in an order that is the same on all hosts."""
-        name = self._names[id(parameter)]
-        self._has_unsent = True
-        if self._loop is None and torch._C._current_graph_task_id() < 0:
-            with ending_with_the_message():
-                raise UserError(OUTSIDE_BACKWARD)
-        if not (self._in_backward and self._may_send):
-            return
-        if self._sending is None:
-            self._announce()
-            self._sending = self._new_sending(self._passes)
-        sending = self._sending
-        if name in sending.gradients:
-            raise UserError(REDUCED_AGAIN.format(name))
-        self._reductions[name] += 1
-        while self._is_next_complete(sending):
-            self._send_the_next(sending)
-
-    @property
-    def _passes(self) -> int:
-        return 1 if self._loop is None else self._loop.passes
-
-    def _is_next_complete(self, sending: _Sending) -> bool:
-        """Returns whether a gradient is left to send, and FSDP has reduced it once for each forward pass of its module."""
-        num_sent = len(sending.gradients)
-        if num_sent == len(self._order):
-            return False
-        name = self._order[num_sent].name
-        num_calls = self._calls[self._part.fsdp_modules[name]]
-        return num_calls > 0 and self._reductions[name] >= num_calls
-
-    @torch.no_grad()
-    def _end_backward(self) -> None:
-        """Completes the exchange, if this pass has begun one. Missing gradients are noted first, as sending makes them zeros."""
-        sending = self._sending
-        self._sending = None
-        self._in_backward = False
-        self._calls.clear()
-        if sending is not None:
-            # In an unedited program, no call of ours could show a refusal.
-            with ending_with_the_message() if self._loop is None else nullcontext():
-                self._finish_the_pass(sending)
-        self._added.add_up()
-        if sending is not None and self._missing_here and not self._drops_zeros_in_the_step:
-            self._drop_zeros()
-        if self._has_unsent and self._loop is not None and self._loop.accumulates():
-            self._partial.note(self._parameters.values())
-
-    def _finish_the_pass(self, sending: _Sending) -> None:
-        self._missing_here = super()._missing()
-        self._finish(sending)
-        if self._passes > 1:  # the mean over the passes was sent, and the loop expects their sum
-            torch._foreach_mul_([gradient.to_local() for gradient in sending.gradients.values()], self._passes)
-
-    @property
-    def _drops_zeros_in_the_step(self) -> bool:
-        return self._loop is not None and self._strategy.context.find_unused_parameters
-
-    # --- an exchange -------------------------------------------------------------------------------------------------
-
-    def _new_sending(self, passes: int = 1) -> _Sending:
-        return _Sending(self._new_jobs(self._lane, passes))
-
-    def _send_the_next(self, sending: _Sending) -> None:
-        param = self._order[len(sending.gradients)]
-        is_plain_mean = self._strategy.gradients is None  # GradientJobs takes the plain mean of gradients whose param is None
-        parameter = self._parameters[param.name]
-        with self._added.shown([parameter]):
-            sending.jobs.add([None if is_plain_mean else param], [self._own_gradient(param.name)])
-            sending.gradients[param.name] = parameter.grad
-
-    def _finish(self, sending: _Sending) -> None:
-        """Sends the remaining gradients, and waits until all means are in place."""
-        while len(sending.gradients) < len(self._order):
-            self._send_the_next(sending)
-        sending.jobs.finish().take()
-        for name, gradient in sending.gradients.items():
-            if self._parameters[name].grad is None:  # only other hosts have used it
-                self._parameters[name].grad = gradient
-        self._was_sent = True
-        self._has_unsent = False
-        self._waiting.note_an_exchange()
-        self._prove()
-
-    # --- the step ----------------------------------------------------------------------------------------------------
-
-    def _missing(self) -> list[str]:
-        """Returns the parameters that backward has given no gradient in this host, for the base class's check."""
-        return self._missing_here if self.are_means else super()._missing()
-
-    def _exchange(self, has_gradients: bool) -> Tensor:
-        """Makes the step's exchange, if backward has not."""
-        assert self._loop is not None
-        self._forget_unless(has_gradients)  # a worker that has not trained drops its gradients, and sends zeros
-        self._check_partial_gradients()
-        self._added = AddedGradients()
-        has_ended = self._loop.balancer.has_skipped  # nobody else skips a step whose gradients are averaged
-        if has_ended:  # its last pass may have had no step
-            self._has_exchanged = False
-            self._was_sent = False
-        own = Next.STEP
-        if not has_gradients:
-            own = Next.STEP_WITHOUT_GRADIENTS if self._has_exchanged else Next.AS_THE_OTHERS
-        if not self.are_means:
-            self._announce()
-            self._finish(self._new_sending())
-        if has_ended or self._loop.weights.have_some_ended():
-            self._follow_further_passes(own)
-        self._has_exchanged = False
-        self._was_sent = False
-        return self._norm_of_the_means()
-
-    def check_the_step(self) -> None:
-        self._partial.refuse_writes()
-
-    def _check_partial_gradients(self) -> None:
-        """Refuses writes since the last pass. Zeros need nothing, because this host keeps no other sums."""
-        self._partial.find_zeroed()
-        self._partial.forget(self._parameters.values())
-
-    # --- hosts whose loops have ended --------------------------------------------------------------------------------
-
-    def _announce(self) -> None:
-        """Runs before each exchange. The other hosts expect only a step's first."""
-        if self._loop is None:
-            return
-        if not self._has_exchanged:
-            self._has_exchanged = True
-        elif self._loop.weights.have_some_ended():
-            agree_on_the_next(self._lane, Next.ADDITION if self._added else Next.WHOLE_SUM)
-        else:
-            self._loop.weights.before_another_exchange()
-
-    def _follow_further_passes(self, own: Next) -> None:
-        """Sends zeros as long as other hosts make passes. A host that has trained only says that it has made its last."""
-        while (common := agree_on_the_next(self._lane, own)).sends:
-            self._forget_unless(common is Next.ADDITION)
-            self._added = AddedGradients(self._parameters.values())
-            self._finish(self._new_sending())
-            self._added.add_up()
-        self._forget_unless(common is not Next.STEP_WITHOUT_GRADIENTS)
+    mesh = mesh_of(module)
+    own = None if mesh is None else own_row(mesh)
+    introductions = everybody.exchange_metadata({"host": socket.gethostname(), "seed": seed, "mesh": own})
+    meshes = [process.get("mesh") for process in introductions]
+    if None in meshes:
+        raise UserError(f"process {meshes.index(None)} has a whole model, and others a sharded one: call fully_shard in all "
+                        "processes. A mesh may have a single one")  # fmt: skip
+    return [tuple(mesh or ()) for mesh in meshes]

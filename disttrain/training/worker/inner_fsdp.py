@@ -31,7 +31,7 @@ from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.weights import ModelWeights, Take
 from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
-from disttrain.routes.base import GradientRoute
+from disttrain.routes.base import Route
 from disttrain.routes.fsdp2 import building
 from disttrain.routes.fsdp2.counting import count_exchanges
 from disttrain.routes.fsdp2.unused import reduce_unused_parameters
@@ -251,7 +251,7 @@ def attach_sharded(
     world_of_shards = WorldWrapper(world)
     world_of_shards.part = _OwnRows(lane)
     strategy.begin(x, layout, world_of_shards, seed)
-    return Attachment(GroupShards(module, strategy, lane, whole), GradientRoute())
+    return Attachment(GroupShards(module, strategy, lane, whole), Route(world))
 
 
 def _vector_of_shards(module: nn.Module) -> tuple[Tensor, Layout]:

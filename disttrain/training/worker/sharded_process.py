@@ -22,15 +22,14 @@ from disttrain.driver.attachment import Attachment
 from disttrain.driver.optimizers.comparison import compare_optimizers
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.sharded.part import part_for
+from disttrain.driver.sharded.routing import route_for_one_mesh
 from disttrain.driver.sharded.weights import ShardedWeights
 from disttrain.elastic_runs.driver.attachment import attach_to_shards
 from disttrain.elastic_runs.worlds.entering import start_elastic_world
 from disttrain.recording.run_folder import RunFolder
+from disttrain.routes.base import RouteSetup
 from disttrain.routes.fsdp2.building import shard
 from disttrain.routes.fsdp2.model import own_row, start_from_one_model
-from disttrain.routes.full_shard.one_mesh import route_for_one_mesh
-from disttrain.routes.full_shard.route import FullShardRoute
-from disttrain.routes.program_traffic import ProgramTraffic
 from disttrain.strategies import DDPConfig, Strategy
 from disttrain.strategies.optimizer_kind import is_known
 from disttrain.training.builtin_loop.compute import Compute
@@ -170,9 +169,10 @@ class ShardedProcess(WorkerProcess):
             weights = ExchangedWeights(module, strategy, part, world, config.training.seed)
             return Attachment(weights, weights.new_route())
         alone = ShardedWeights.alone(module, strategy, world)
-        route = route_for_one_mesh(alone, config.strategy, config.training.seed, self._spans_hosts, precision.name)
-        if isinstance(route, FullShardRoute):  # Muon, SOAP and COSMOS send whole matrices over its mesh
-            alone.undo.enter_context(ProgramTraffic(route.traffic, route.nearby).counting())
+        setup = RouteSetup(config.strategy, world.traffic, config.training.seed, precision=precision.name)
+        route = route_for_one_mesh(alone, setup, self._spans_hosts)
+        if route.replaces_collectives:  # Muon, SOAP and COSMOS send whole matrices over its mesh
+            alone.undo.enter_context(route.program_traffic().counting())
         return Attachment(alone, route)
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:

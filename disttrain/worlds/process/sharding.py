@@ -18,6 +18,7 @@ from disttrain.worlds.process.rendezvous import launcher_rendezvous
 from disttrain.worlds.process.waiting import LeadersWorld
 from disttrain.worlds.process_groups import new_group, shared_group
 from disttrain.worlds.sharded_world import ShardPeers
+from disttrain.worlds.traffic import Traffic
 from disttrain.worlds.world import CPU
 
 
@@ -34,7 +35,7 @@ class WorkerGroups(NamedTuple):
     """None unless there are several workers, with equally many processes."""
 
 
-def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) -> WorkerGroups:
+def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta, traffic: Traffic | None = None) -> WorkerGroups:
     """Groups the ranks that have equal entries in ``workers`` into one worker. All processes must call it."""
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
@@ -43,7 +44,7 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta) ->
     leaders = None
     if local_rank == 0:
         group = new_group([ranks[0] for ranks in members], everybody.timeout)
-        leaders = LeadersWorld(group, everybody.timeout, device=everybody.device)
+        leaders = LeadersWorld(group, everybody.timeout, traffic=traffic, device=everybody.device)
         leaders.processes = members
         leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
     peers = None

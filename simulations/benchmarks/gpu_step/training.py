@@ -179,7 +179,7 @@ def _hook_into(model: nn.Module, case: Case, settings: dict[str, Any], scaler: t
 
         route_for_a_full_shard(model, chosen(case.strategy, settings), Traffic())
         return
-    from disttrain.routes.hybrid.beginning import hook_into_shards
+    from disttrain.routes.hybrid.route import hook_into_shards
 
     hook_into_shards(model, chosen(case.strategy, settings), _HOOKS)
 

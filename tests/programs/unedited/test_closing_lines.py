@@ -15,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.summary import network_lines
 from disttrain.programs.trainers.sharded_trainers import mesh_inside_hosts
-from disttrain.routes.account import BaselineTraffic, ExchangeTimes, advice_entries
+from disttrain.routes.account import ExchangeTimes, advice_entries
+from disttrain.routes.base import BaselineTraffic
 from disttrain.worlds.process.sharding import hybrid_mesh
 from disttrain.worlds.traffic import KIND, CompressionTime
 from tests.driver.loops import logged

@@ -8,7 +8,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import disttrain
-from disttrain.routes.hybrid.beginning import hook_into_shards, start_replicas_alike
+from disttrain.routes.hybrid.route import hook_into_shards, start_replicas_alike
 from disttrain.routes.switching import SwitchableFSDP
 from disttrain.strategies import DDPCastConfig, EControlConfig
 from disttrain.worlds.process.sharding import hybrid_mesh

@@ -34,7 +34,7 @@ from disttrain.programs.trainers.lightning_trainer.validation import LightningVa
 from disttrain.programs.trainers.site_seeds import vary_sample_order
 from disttrain.programs.trainers.worker_files import Saved
 from disttrain.recording.run_folder import RunFolder
-from disttrain.routes.ddp.inner import IGNORED
+from disttrain.routes.ddp import IGNORED
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import sync_initial_state
 

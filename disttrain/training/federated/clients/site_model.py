@@ -30,7 +30,7 @@ from disttrain.core.modules import training_mode
 from disttrain.core.parameters import check_alike
 from disttrain.federated.model_layout import PERSONAL, STATISTICS, TensorEntry, views_of
 from disttrain.federated.vector_optimizer import VectorOptimizer
-from disttrain.routes.ddp.inner import check_ddp
+from disttrain.routes.ddp import check_ddp
 from disttrain.training.federated.clients.site_data import PIECE, SiteData
 from disttrain.training.federated.clients.site_files import vectors_of
 from disttrain.training.federated.clients.site_state import SiteState
