@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.vector_passes import fresh_zeros, is_on_cpu
 from disttrain.core.component import ComponentConfig, Registry
 from disttrain.core.errors import UserError
+from disttrain.core.tensors import fresh_zeros, is_on_cpu
 from disttrain.worlds.parts import Parts
 
 

@@ -32,8 +32,9 @@ from disttrain.compression.base import (
     unpack,
     weighted_,
 )
-from disttrain.compression.vector_passes import chunks, count, is_at_least, is_on_cpu, is_zero, may_be_any
+from disttrain.compression.vector_passes import chunks, count, is_at_least, is_zero, may_be_any
 from disttrain.core import random
+from disttrain.core.tensors import is_on_cpu
 
 SCALE_BYTES = 4
 INT8_MAX = 127

@@ -16,7 +16,8 @@ from torch import Tensor
 
 from disttrain.compression.base import ceil_div
 from disttrain.compression.native import compiled_library
-from disttrain.compression.vector_passes import chunks, is_on_cpu
+from disttrain.compression.vector_passes import chunks
+from disttrain.core.tensors import is_on_cpu
 
 LEAST_ENTRIES = 2**17
 """For shorter vectors, compiling does not pay."""

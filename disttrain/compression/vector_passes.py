@@ -12,14 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from disttrain.core.tensors import is_on_cpu
+
 CHUNK_ENTRIES = {"cpu": 2**19}
 """The number of entries, over all rows, in a chunk that is processed at a time. That is 2 MB in float32."""
 CHUNK_ENTRIES_ELSEWHERE = 2**25
 """The number of entries in a chunk on other devices, where only the temporaries' size matters."""
-LARGE_BYTES = 4 << 20
-"""From this size on, numpy asks Linux for huge pages."""
-ALIGNMENT_BYTES = 64
-"""The alignment of torch's own allocations. Matrix products may round differently at other addresses."""
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 """By a float's size in bytes, the dtype in which its bits can be viewed."""
 ONES_IN_BYTE = np.array([each.bit_count() for each in range(256)], dtype=np.int64)
@@ -46,26 +44,6 @@ def in_chunks(function: Callable[..., object], *vectors: Tensor) -> None:
     """Calls ``function`` with one chunk after the other of ``vectors [..., d]``, so that its temporaries stay in the cache."""
     for chunk in chunks(vectors[0], vectors[0].shape[-1]):
         function(*(each[..., chunk] for each in vectors))
-
-
-def is_on_cpu(x: Tensor) -> bool:
-    return x.device.type == "cpu" and type(x) is Tensor  # a subclass may have no memory for numpy to see
-
-
-def fresh_zeros(like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-    """``torch.zeros_like(like, dtype=dtype)``, contiguous."""
-    dtype = dtype or like.dtype
-    num_bytes = like.numel() * dtype.itemsize
-    if num_bytes < LARGE_BYTES or not is_on_cpu(like):
-        return like.new_zeros(like.shape, dtype=dtype)
-    memory = np.zeros(num_bytes + ALIGNMENT_BYTES, dtype=np.uint8)
-    start = -memory.ctypes.data % ALIGNMENT_BYTES
-    return torch.from_numpy(memory[start : start + num_bytes]).view(dtype).view(like.shape)
-
-
-def fresh_empty(like: Tensor) -> Tensor:
-    """``torch.empty_like(like)``, contiguous."""
-    return fresh_zeros(like) if like.nbytes >= LARGE_BYTES and is_on_cpu(like) else like.new_empty(like.shape)
 
 
 def is_zero(x: Tensor) -> Tensor:

@@ -18,7 +18,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from disttrain.compression.vector_passes import all_along, count, is_at_least, is_on_cpu, is_zero, may_be_any, num_zeros
+from disttrain.compression.vector_passes import all_along, count, is_at_least, is_zero, may_be_any, num_zeros
+from disttrain.core.tensors import is_on_cpu
 
 SPACING = {2: 1.224, 4: 0.3534}
 """By bits, the distance between 3 or 15 levels that round a standard normal variable with the least squared error."""

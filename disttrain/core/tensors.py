@@ -3,9 +3,15 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
+
+LARGE_BYTES = 4 << 20
+"""From this size on, numpy asks Linux for huge pages."""
+ALIGNMENT_BYTES = 64
+"""The alignment of torch's own allocations. Matrix products may round differently at other addresses."""
 
 
 def in_dtypes_of(live: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -56,3 +62,23 @@ def copy_each_(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 def to_device(device: torch.device, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
     return batch[0].to(device, non_blocking=True), batch[1].to(device, non_blocking=True)
+
+
+def is_on_cpu(x: Tensor) -> bool:
+    return x.device.type == "cpu" and type(x) is Tensor  # a subclass may have no memory for numpy to see
+
+
+def fresh_zeros(like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """``torch.zeros_like(like, dtype=dtype)``, contiguous."""
+    dtype = dtype or like.dtype
+    num_bytes = like.numel() * dtype.itemsize
+    if num_bytes < LARGE_BYTES or not is_on_cpu(like):
+        return like.new_zeros(like.shape, dtype=dtype)
+    memory = np.zeros(num_bytes + ALIGNMENT_BYTES, dtype=np.uint8)
+    start = -memory.ctypes.data % ALIGNMENT_BYTES
+    return torch.from_numpy(memory[start : start + num_bytes]).view(dtype).view(like.shape)
+
+
+def fresh_empty(like: Tensor) -> Tensor:
+    """``torch.empty_like(like)``, contiguous."""
+    return fresh_zeros(like) if like.nbytes >= LARGE_BYTES and is_on_cpu(like) else like.new_empty(like.shape)

@@ -6,8 +6,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.feedback.states import is_expendable
-from disttrain.compression.messages.shards import ROW
-from disttrain.compression.messages.stacks import Stack
+from disttrain.compression.messages.stacks import ROW, Stack
 from disttrain.routes.shard_exchange.gradients import GradientBucket
 
 

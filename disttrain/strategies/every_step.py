@@ -13,9 +13,9 @@ from torch import Tensor
 
 from disttrain.compression.base import DTYPES
 from disttrain.compression.means.pipelines import ByParts
-from disttrain.compression.messages.stacks import FLAT, Stacking
-from disttrain.compression.vector_passes import is_on_cpu
+from disttrain.compression.messages.by_width import FLAT, Stacking
 from disttrain.core.parameters import ParameterSlice
+from disttrain.core.tensors import is_on_cpu
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups

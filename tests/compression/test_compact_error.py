@@ -6,7 +6,7 @@ from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import EF14, CompactEF14, NoFeedback, RowColumn
 from disttrain.compression.feedback.compact_error import COMPACT_ERROR
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.strategies import ThinLinkConfig
 from tests.compression.drive import begun, step
 from tests.compression.small_stacks import entries_of

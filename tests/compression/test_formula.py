@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from disttrain.compression.row_column import kernels
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.strategies import QuantizedConfig
 from tests.compression.small_stacks import begun, mean_of
 from tests.manual.blocks import block_with

@@ -10,9 +10,9 @@ from hypothesis import given, settings, strategies as st
 from disttrain.compression import RowColumn
 from disttrain.compression.means.grouped_mean import group_wire_bytes
 from disttrain.compression.messages.plan import Tiling
-from disttrain.compression.messages.tiles import TileStack
+from disttrain.compression.messages.stacks import TileStack
 from disttrain.compression.row_column import kernels
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.compression.row_column.scattered import MOST_TENSORS
 from disttrain.strategies import EControlConfig, QuantizedConfig
 from disttrain.worlds import TorchWorld

@@ -9,7 +9,7 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 
 from disttrain.compression.means.compressed_mean import CompressedMean
 from disttrain.compression.messages.plan import Tiling
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import lay_out

@@ -4,8 +4,8 @@ from disttrain.cli.planning.host import Host
 from disttrain.compression import PowerSGD, RowColumn
 from disttrain.compression.feedback.compact_error import COMPACT_KINDS, error_bytes
 from disttrain.compression.means.grouped_mean import group_wire_bytes
-from disttrain.compression.messages.plan import message_entries
-from disttrain.compression.messages.stacks import LEAST_ENTRIES, MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS
+from disttrain.compression.messages.by_width import LEAST_ENTRIES
+from disttrain.compression.messages.plan import MESSAGES_IN_A_STEP, MOST_ENTRIES, MOST_ENTRIES_OF_SHARDS, message_entries
 from disttrain.compression.vector_passes import CHUNK_ENTRIES_ELSEWHERE
 from disttrain.core.parameters import Layout
 from disttrain.routes.gradient_jobs import least_entries

@@ -8,26 +8,15 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from disttrain.compression.exact import in_torch, kernels, launches
+from disttrain.compression.exact import in_torch, launches
 from disttrain.compression.exact.layout import BLOCK, INTEGERS, EntryFormat
-from disttrain.compression.row_column.on_gpu import SWITCH, summary_of, why_unavailable
+from disttrain.compression.row_column.on_gpu import SWITCH, summary_of
 from disttrain.compression.row_column.start_check import KernelMismatch
-from disttrain.compression.vector_passes import is_on_cpu
 from disttrain.core.log import logger
 from disttrain.worlds.traffic import compiling
 
 CHANGING_SHARES = (0.004, 0.04, 0.2, 0.0, 0.9)
 """For the check, a block has each of these shares of changed entries, and so each depth occurs. A plain block follows."""
-
-
-def backend_for(like: Tensor, form: EntryFormat) -> ModuleType:
-    """The first call for a device and a format compiles and checks the kernels, and waits for a GPU."""
-    if is_on_cpu(like):
-        return in_torch if kernels.library() is None else _checked(kernels, like.device, form)
-    if like.device.type != "cuda":  # AMD's GPUs have this name too
-        return in_torch
-    reason = why_unavailable()
-    return _checked(launches, like.device, form) if reason is None else _without_kernels(reason)
 
 
 @cache

@@ -4,13 +4,17 @@ A message's size depends on the values. So :func:`measure` comes first, and the 
 """
 
 from collections.abc import Sequence
+from types import ModuleType
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from disttrain.compression.exact.backends import backend_for, blank_message
-from disttrain.compression.exact.layout import INTEGERS, format_of, num_blocks
+from disttrain.compression.exact import in_torch, kernels, launches
+from disttrain.compression.exact.backends import _checked, _without_kernels, blank_message
+from disttrain.compression.exact.layout import INTEGERS, EntryFormat, format_of, num_blocks
+from disttrain.compression.row_column.on_gpu import why_unavailable
+from disttrain.core.tensors import is_on_cpu
 
 MOST_BYTES = 2**32
 """The length of the longest vector. Its message's words can be counted in 32 bits."""
@@ -75,3 +79,13 @@ def _entries_of(vectors: Tensor) -> Tensor:
 def _entries_of_both(old: Tensor, new: Tensor) -> tuple[Tensor, Tensor]:
     assert (old.dtype, old.shape, old.device) == (new.dtype, (len(new),), new.device)  # the kernels check no bounds
     return _entries_of(old), _entries_of(new)
+
+
+def backend_for(like: Tensor, form: EntryFormat) -> ModuleType:
+    """The first call for a device and a format compiles and checks the kernels, and waits for a GPU."""
+    if is_on_cpu(like):
+        return in_torch if kernels.library() is None else _checked(kernels, like.device, form)
+    if like.device.type != "cuda":  # AMD's GPUs have this name too
+        return in_torch
+    reason = why_unavailable()
+    return _checked(launches, like.device, form) if reason is None else _without_kernels(reason)

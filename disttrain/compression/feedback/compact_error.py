@@ -13,8 +13,7 @@ from torch import Tensor
 
 from disttrain.compression.base import STATUS_BYTES, Compressor
 from disttrain.compression.feedback.rules import Feedback, State, feedbacks
-from disttrain.compression.row_column.compressor import RowColumn
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumn, RowColumnInTiles
 
 COMPACT_ERROR = "compact_error"
 COMPACT_SERVER_ERROR = "compact_server_error"

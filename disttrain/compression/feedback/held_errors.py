@@ -6,8 +6,9 @@ has stopped changing it. `zeros.py` finds these *resting* entries, and `step.py`
 
 from torch import Tensor
 
-from disttrain.compression.vector_passes import fill_, fresh_zeros, in_chunks, is_at_least
+from disttrain.compression.vector_passes import fill_, in_chunks, is_at_least
 from disttrain.compression.zeros import at_rest
+from disttrain.core.tensors import fresh_zeros
 
 CHANGED = 2.0**-100
 """A tiny error by which ``CompressedMean.note_changes`` marks an entry that has changed. It keeps the entry from being sent as an

@@ -16,8 +16,8 @@ from torch import Tensor
 from disttrain.compression.feedback.compact_error import COMPACT_KINDS
 from disttrain.compression.feedback.spikes import NORM_LIMIT
 from disttrain.compression.means.alike import stack
-from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
 from disttrain.core.parameters import Layout, ParameterSlice
+from disttrain.core.tensors import fresh_empty, is_on_cpu
 
 States = dict[str, Tensor]
 EXPENDABLE_KINDS = (NORM_LIMIT, *COMPACT_KINDS)

@@ -61,10 +61,11 @@ from disttrain.compression.means.reducers import (
 )
 from disttrain.compression.power_sgd import PowerSGD
 from disttrain.compression.quantize import Int8
-from disttrain.compression.vector_passes import fill_, fresh_zeros, is_zero
+from disttrain.compression.vector_passes import fill_, is_zero
 from disttrain.core import random
 from disttrain.core.component import Config
 from disttrain.core.parameters import Layout, ParameterSlice
+from disttrain.core.tensors import fresh_zeros
 from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header
 from disttrain.worlds.weighing import Weights
 from disttrain.worlds.world import World

@@ -22,12 +22,11 @@ from disttrain.compression.feedback.states import States, is_expendable
 from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.means.pipelines import ByParts, MeanInPlace, MessagePipeline, OnCopies
 from disttrain.compression.means.reducers import SERVER_ERROR, Exchange, TwoPhase
-from disttrain.compression.messages.plan import Tiling
-from disttrain.compression.messages.stacks import FLAT, MessagePlan, Stacking
-from disttrain.compression.messages.tiles import TileStack
+from disttrain.compression.messages.by_width import FLAT, Stacking
+from disttrain.compression.messages.plan import MessagePlan, Tiling
+from disttrain.compression.messages.stacks import TileStack
 from disttrain.compression.row_column import on_gpu
-from disttrain.compression.row_column.compressor import RowColumn
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumn, RowColumnInTiles
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.group_lanes import GroupLanes
 from disttrain.worlds.messages import Attendance, Header

@@ -18,7 +18,9 @@ from disttrain.compression.feedback.compact_error import COMPACT_KINDS, COMPACT_
 from disttrain.compression.means.compressed_mean import CompressedMean
 from disttrain.compression.means.grouped_mean import GroupedMean
 from disttrain.compression.means.reducers import SERVER_ERROR
-from disttrain.compression.messages.stacks import MessagePlan, Stack, Stacking
+from disttrain.compression.messages.by_width import Stacking
+from disttrain.compression.messages.plan import MessagePlan
+from disttrain.compression.messages.stacks import Stack
 from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.group_lanes import GroupLanes
 

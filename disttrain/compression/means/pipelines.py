@@ -20,7 +20,8 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.base import Compressor
-from disttrain.compression.messages.stacks import MessagePlan, Stack
+from disttrain.compression.messages.plan import MessagePlan
+from disttrain.compression.messages.stacks import Stack
 from disttrain.core.log import logger
 from disttrain.core.parameters import ParameterSlice
 from disttrain.core.tensors import joined

@@ -25,10 +25,10 @@ from disttrain.compression.feedback.compact_error import COMPACT_SERVER_ERROR, a
 from disttrain.compression.feedback.rules import State
 from disttrain.compression.means.codecs import Encoded, EncodedParts, PackedFloats, run_of
 from disttrain.compression.quantize import OddLevels
-from disttrain.compression.vector_passes import fresh_zeros
 from disttrain.compression.zeros import TINY
 from disttrain.core import random
 from disttrain.core.parameters import ParameterSlice
+from disttrain.core.tensors import fresh_zeros
 from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header, Message
 from disttrain.worlds.parts import Parts
 from disttrain.worlds.traffic import all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes

@@ -19,10 +19,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from disttrain.compression.messages.stacks import FLAT, Segment, Stack, Stacking
-from disttrain.compression.vector_passes import fresh_empty
+from disttrain.compression.messages.by_width import FLAT, Stacking
+from disttrain.compression.messages.stacks import Segment, Stack
 from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.core.tensors import copy_each_, joined
+from disttrain.core.tensors import copy_each_, fresh_empty, joined
 from disttrain.worlds.host_world import HostWorld
 
 

@@ -10,20 +10,12 @@ end that fill no row of a tile.
 from collections.abc import Iterator, Mapping, Sequence
 
 from disttrain.compression.base import ceil_div
-from disttrain.compression.messages.stacks import (
-    MESSAGES_IN_A_STEP,
-    MOST_ENTRIES,
-    MOST_ENTRIES_OF_SHARDS,
-    MessagePlan,
-    Segment,
-    Stack,
-)
+from disttrain.compression.messages.stacks import Segment, Stack, TileStack
 from disttrain.compression.messages.tile_shapes import MatrixSize, tile_shape_for
-from disttrain.compression.messages.tiles import TileStack
 from disttrain.compression.row_column.geometry import ROW_OF_A_VECTOR, TILE_HEIGHTS, TILE_WIDTHS, columns_for
 from disttrain.compression.row_column.scattered import MOST_TENSORS, ROW_BITS
 from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.worlds.parts import as_matrix
+from disttrain.worlds.parts import Parts, as_matrix
 
 FEW_MESSAGES = 6
 SMALL_MESSAGE = 24 * 2**20
@@ -38,6 +30,37 @@ ALIGNED_ENTRIES = 8
 """Parts with a multiple of these entries are aligned for nccl, in 16 bits too."""
 MOST_IN_A_SEGMENT = 2**ROW_BITS * min(TILE_WIDTHS) // 2
 """A table of rows could address twice as many entries of a parameter."""
+MESSAGES_IN_A_STEP = 24
+"""The number to aim for. More would let the link begin earlier in backward, and cost more launches."""
+MOST_ENTRIES = 2**25
+"""The limits for one process's part of a message. Compressing needs some 30 bytes of temporary memory for each of its entries."""
+MOST_ENTRIES_OF_SHARDS = 2**24
+"""FSDP's own messages may have to wait for one of ours, so a sharded process sends smaller ones."""
+
+
+class MessagePlan:
+    """The stacks of a layout, and the messages in which they travel.
+
+    Attributes:
+        stacks: in the order in which states are laid out.
+        messages: the stacks that are sent together, in the order in which backward usually completes them.
+        num_parts: the number of processes among which each stack is divided.
+        part_layout: the parts of the stacks that one process owns, as if they were parameters.
+    """
+
+    def __init__(self, stacks: list[Stack], messages: list[list[Stack]], num_parts: int) -> None:
+        self.stacks = stacks
+        self.messages = messages
+        self.num_parts = num_parts
+        params = []
+        offset = 0
+        for stack in stacks:
+            params.append(ParameterSlice(stack.name, self.parts(stack).shape, offset))
+            offset += params[-1].numel
+        self.part_layout = Layout(tuple(params), offset)
+
+    def parts(self, stack: Stack) -> Parts:
+        return stack.parts(self.num_parts)
 
 
 class Tiling(MessagePlan):

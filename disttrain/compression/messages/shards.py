@@ -14,22 +14,19 @@ checkpoints.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import cache
 from itertools import pairwise, zip_longest
 from math import gcd
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from disttrain.compression.base import Cast, Compressor, Identity, ceil_div
 from disttrain.compression.messages.plan import columns_of, divided
-from disttrain.compression.messages.stacks import Segment, Stack
+from disttrain.compression.messages.stacks import ROW, Segment, Stack, StackPerHost, TileStack
 from disttrain.compression.messages.tile_shapes import MatrixSize, TileShape, tile_shape_for
-from disttrain.compression.messages.tiles import JoinedTileStacks, TileStack
-from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS, Geometry
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
+from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS
 from disttrain.compression.row_column.scattered import MOST_TENSORS
 from disttrain.core.batching import in_batches
 from disttrain.core.parameters import ParameterSlice
@@ -37,8 +34,6 @@ from disttrain.worlds.parts import as_matrix
 
 MOST_ENTRIES = 2**25
 """The limit for a message, over the rows of all hosts. It bounds the temporary memory for compressing."""
-ROW = ParameterSlice("row", (), 0)
-"""Stands for a whole row, of which each stack takes some ranges."""
 
 
 class Shard(NamedTuple):
@@ -81,55 +76,6 @@ class ShardRange(NamedTuple):
 
 
 ShardRanges = tuple[ShardRange, ...]
-
-
-@dataclass(frozen=True)
-class StackPerHost:
-    """One stack for each host's row, all of one shape, so that one call compresses them."""
-
-    stacks: tuple[Stack, ...]
-    _joined_stacks: dict[tuple[int, ...], Stack | None] = field(default_factory=dict, compare=False, repr=False)
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return self.stacks[0].shape
-
-    @property
-    def geometries(self) -> list[Geometry]:
-        """The layouts of tiles that a GPU's kernels must support."""
-        return [stack.geometry for stack in self.stacks if isinstance(stack, TileStack)][:1]
-
-    def read(self, rows: Tensor, hosts: Sequence[int]) -> Tensor:
-        """Returns the stacks ``[L, entries]`` of ``rows [L, n]``, which are for these L ``hosts``. The result may be a view."""
-        if self._are_alike(hosts):
-            return self.stacks[hosts[0]].read({ROW.name: rows})
-        if (joined := self._joined(tuple(hosts))) is not None:
-            return joined.read({str(host): row for host, row in zip(hosts, rows.split(1), strict=True)}).view(len(hosts), -1)
-        return torch.cat([self.stacks[host].read({ROW.name: row}) for host, row in zip(hosts, rows.split(1), strict=True)])
-
-    def write(self, rows: Tensor, hosts: Sequence[int], stacks: Tensor) -> None:
-        """The reverse of :meth:`read`."""
-        if self._are_alike(hosts):
-            self.stacks[hosts[0]].write({ROW.name: rows}, stacks)
-            return
-        for host, row, stack in zip(hosts, rows.split(1), stacks.split(1), strict=True):
-            self.stacks[host].write({ROW.name: row}, stack)
-
-    def _joined(self, hosts: tuple[int, ...]) -> Stack | None:
-        """Returns one stack for rows that are named by their hosts; None unless all have tiles."""
-        if hosts not in self._joined_stacks:
-            members = [_of_a_host(stack, host) for host in hosts if isinstance(stack := self.stacks[host], TileStack)]
-            can_join = len(members) == len(hosts) and sum(len(each.segments) for each in members) <= MOST_TENSORS
-            self._joined_stacks[hosts] = JoinedTileStacks.of(members) if can_join else None
-        return self._joined_stacks[hosts]
-
-    def _are_alike(self, hosts: Sequence[int]) -> bool:
-        return all(self.stacks[host] is self.stacks[hosts[0]] for host in hosts)
-
-
-def _of_a_host(stack: TileStack, host: int) -> TileStack:
-    row = ParameterSlice(str(host), (), 0)
-    return TileStack(tuple(segment._replace(param=row) for segment in stack.segments), stack.shape, stack.columns, stack.bits)
 
 
 Message = list[StackPerHost]

@@ -1,45 +1,39 @@
-"""Joins a model's gradients or deltas to a few large *stacks*, so that a GPU compresses many matrices with the same kernels.
+"""The *stacks* of a message. Each joins many gradients or deltas, so that a GPU compresses them with the same few kernels.
 
-A stack is a matrix with the rows of neighbouring parameters of one width, which is the length of their rows. A very large
-parameter fills several stacks, and all biases and norms lie in flat ones.
+A stack knows where its entries lie, and reads, writes, encodes and decodes them. A :class:`TileStack` has them in tiles. A kernel
+in C or Triton finds their rows by a table. Plain torch first joins the gradients, and then permutes their chunks: runs of
+consecutive entries that each fill one row of a tile.
 
-A stack is cut into equal parts, one for each process of a host. ``TwoPhase`` of `compression/means/reducers.py` cuts each part
-again, so that each host averages one slice. A stack thus has ``num_slices`` slices in all. Zeros pad it, so that all slices have
-equally many whole row blocks (`row_column/geometry.py`). `compression/means/vector_parts.py` stacks the deltas of a round like
-this. Gradients have stacks of tiles under ``row_column`` (`compression/messages/`), and these stacks under other compressors.
-
-The stacks follow from the parameters' shapes and the numbers of processes alone. So neither DDP's buckets nor the device can
-change a result. Saved states are laid out by the stacks: a change to their sizes changes the format of checkpoints.
+Gradients are ``[L, entries]``, by their parameters' names, for the L workers of this process. In a full shard, they are ranges
+of one ``ROW`` of the library's buffer for each host.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import accumulate
 from math import prod
+from types import ModuleType
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain.compression.base import Compressor, ceil_div
-from disttrain.compression.row_column.geometry import ROW_BLOCK_HEIGHT, Geometry
-from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.core.tensors import copy_each_
-from disttrain.worlds.parts import SHORT_SIDE, Parts
+from disttrain.compression.base import Compressor
+from disttrain.compression.messages.tile_shapes import Indices, MatrixSize, TileShape
+from disttrain.compression.row_column import kernels, on_gpu
+from disttrain.compression.row_column.geometry import Geometry
+from disttrain.compression.row_column.scattered import MOST_TENSORS, NO_ROW, ROW_BITS, ScatteredRows
+from disttrain.core.parameters import ParameterSlice
+from disttrain.core.tensors import copy_each_, fresh_empty
+from disttrain.worlds.parts import Parts
 
-MESSAGES_IN_A_STEP = 24
-"""The number to aim for. More would let the link begin earlier in backward, and cost more launches."""
-LEAST_ENTRIES = 2**20
-MOST_ENTRIES = 2**25
-"""The limits for one process's part of a message. Compressing needs some 30 bytes of temporary memory for each of its entries."""
-MOST_ENTRIES_OF_SHARDS = 2**24
-"""FSDP's own messages may have to wait for one of ours, so a sharded process sends smaller ones."""
-LEAST_FOR_A_SERVER = 2**16
-"""With fewer entries of a message for each host to average, the scales would cost over a tenth of a bit."""
-FLAT = 1
-"""The width of parameters whose entries may be joined in any way."""
-WidthOf = Callable[[ParameterSlice], int | None]
-"""Returns the length of a parameter's rows, or :data:`FLAT`. With None, the parameter is a stack of its own."""
+Gradients = Mapping[str, Tensor]
+Run = tuple[int | None, Indices]
+"""The index of a segment, or None for the padding, and the indices of some of its chunks."""
+ROW = ParameterSlice("row", (), 0)
+"""Stands for a whole row, of which each stack takes some ranges."""
 
 
 class Segment(NamedTuple):
@@ -135,115 +129,201 @@ def sizes_in_a_range(sizes: Sequence[int], first: int, length: int) -> list[int]
     return [*overlaps, padding] if padding else overlaps
 
 
-class MessagePlan:
-    """The stacks of a layout, and the messages in which they travel.
+@dataclass(frozen=True)
+class TileStack(Stack):
+    """A stack ``[tiles, height, width]``. Each segment is a whole number of chunks, of a matrix with so many ``columns``."""
 
-    Attributes:
-        stacks: in the order in which states are laid out.
-        messages: the stacks that are sent together, in the order in which backward usually completes them.
-        num_parts: the number of processes among which each stack is divided.
-        part_layout: the parts of the stacks that one process owns, as if they were parameters.
-    """
+    columns: tuple[int, ...]
+    bits: int = field(compare=False)
+    _tables: dict[tuple[str, torch.device], Tensor] = field(default_factory=dict, compare=False, repr=False)
 
-    def __init__(self, stacks: list[Stack], messages: list[list[Stack]], num_parts: int) -> None:
-        self.stacks = stacks
-        self.messages = messages
-        self.num_parts = num_parts
-        params = []
-        offset = 0
-        for stack in stacks:
-            params.append(ParameterSlice(stack.name, self.parts(stack).shape, offset))
-            offset += params[-1].numel
-        self.part_layout = Layout(tuple(params), offset)
+    @property
+    def tile(self) -> TileShape:
+        return TileShape(*self.shape[1:])
 
-    def parts(self, stack: Stack) -> Parts:
-        return stack.parts(self.num_parts)
+    @cached_property
+    def geometry(self) -> Geometry:
+        return Geometry.of_tiles(self.shape[0], *self.tile, self.bits)
+
+    def parts(self, number: int) -> Parts:
+        return Parts.along_first_axis(self.shape, number)
+
+    def sizes_in_a_part(self, parts: Parts, index: int) -> list[int]:
+        sizes = [len(chunks) * self.tile.width for segment, chunks in self.runs() if segment is not None]
+        return sizes_in_a_range(sizes, index * parts.numel, parts.numel)
+
+    # --- copies ------------------------------------------------------------------------------------------------------
+
+    def read(self, vectors: Gradients) -> Tensor:
+        views = self._views(vectors)
+        backend = _kernels_for(views, self.geometry)
+        if backend is None:
+            joined = self.joined(views)
+            chunks = joined.view(len(joined), -1, self.tile.width)
+            return chunks.index_select(1, self._order(joined.device)).flatten(1)
+        tiles = fresh_empty(views[0][:, :1].expand(1, self.numel))
+        backend.copy_rows(self._rows(views), tiles, to_tiles=True)
+        return tiles
+
+    def copy_of(self, vectors: Gradients) -> Tensor:
+        return self.read(vectors)  # tiles are never a view
+
+    def write(self, vectors: Gradients, stack: Tensor) -> None:
+        views = self._views(vectors)
+        backend = _kernels_for(views, self.geometry)
+        if backend is not None and stack.dtype in (views[0].dtype, torch.float32) and stack.device == views[0].device:
+            backend.copy_rows(self._rows(views), stack.contiguous(), to_tiles=False)
+            return
+        tiles = stack.reshape(len(stack), -1, self.tile.width)
+        chunks = torch.empty_like(tiles).index_copy_(1, self._order(stack.device).long(), tiles)
+        copy_each_(views, self.split(chunks.flatten(1).expand(len(views[0]), -1)))
+
+    # --- payloads ----------------------------------------------------------------------------------------------------
+
+    def encode(self, vectors: Gradients, compressor: Compressor, count: int) -> Tensor:
+        views = self._views(vectors)
+        geometry = self._geometry_of_a_slice(count)
+        backend = _kernels_for(views, geometry)
+        if backend is None:
+            return super().encode(vectors, compressor, count)
+        payloads: Tensor = backend.encode_rows(self._rows(views), geometry)
+        return payloads[None]
+
+    def write_mean(self, vectors: Gradients, compressor: Compressor, payloads: Tensor) -> None:
+        views = self._views(vectors)
+        geometry = self._geometry_of_a_slice(len(payloads))
+        backend = _kernels_for(views, geometry)
+        if backend is None:
+            super().write_mean(vectors, compressor, payloads)
+        else:
+            backend.decode_rows_(self._rows(views), payloads, geometry)
+
+    def _geometry_of_a_slice(self, count: int) -> Geometry:
+        """Returns the geometry of one of ``count`` equal slices. Each tile is one of its row blocks."""
+        return self.geometry._replace(row_blocks=self.geometry.row_blocks // count)
+
+    # --- the rows' addresses -----------------------------------------------------------------------------------------
+
+    def runs(self) -> list[Run]:
+        """Returns the tiles' rows. Whole tiles come first, and the padding last."""
+        pairs = zip(self.segments, self.columns, strict=True)
+        orders = [self.tile.order_of(MatrixSize(segment.numel, columns)) for segment, columns in pairs]
+        whole, others = zip(*orders, strict=True)
+        return [*enumerate(whole), *enumerate(others), (None, np.arange(self.sizes[-1] // self.tile.width, dtype=np.int32))]
+
+    def _order(self, device: torch.device) -> Tensor:
+        """Returns each row's index among the chunks of the joined segments, which the padding follows."""
+        if ("order", device) not in self._tables:
+            starts = list(accumulate((size // self.tile.width for size in self.sizes), initial=0))
+            self._keep("order", device, [chunks + starts[-2 if index is None else index] for index, chunks in self.runs()])
+        return self._tables["order", device]
+
+    def _rows(self, views: Sequence[Tensor]) -> ScatteredRows:
+        device = views[0].device
+        if ("rows", device) not in self._tables:
+            runs = [np.full_like(each, NO_ROW) if index is None else each + (index << ROW_BITS) for index, each in self.runs()]
+            self._keep("rows", device, runs)
+        return ScatteredRows(views, self._tables["rows", device], self.tile.width)
+
+    def _keep(self, name: str, device: torch.device, runs: Sequence[Indices]) -> None:
+        """The copy to a GPU blocks, once in a run. Any stream may read the table afterwards."""
+        table = np.concatenate(runs)
+        assert len(table) == prod(self.shape[:2])
+        self._tables[name, device] = torch.from_numpy(table).to(device)
+
+    def _views(self, vectors: Gradients) -> list[Tensor]:
+        """Kernels check no bounds, so a gradient of another size must not reach them."""
+        views = [segment.of(vectors) for segment in self.segments]
+        for segment, view in zip(self.segments, views, strict=True):
+            _check_size(segment, view)
+        return views
 
 
-class Stacking(MessagePlan):
-    """Joins parameters of one width. ``num_servers`` hosts divide each part again; that is 1 without two phases."""
+@dataclass(frozen=True)
+class JoinedTileStacks(TileStack):
+    """The tiles of some ``members`` one after another, each with its padding. One launch then reads them all."""
 
-    def __init__(self, layout: Layout, width_of: WidthOf, num_parts: int, num_servers: int) -> None:
-        self.num_parts = num_parts
-        self._num_slices = num_parts * num_servers
-        min_part = max(LEAST_ENTRIES, LEAST_FOR_A_SERVER * num_servers)
-        max_part = MOST_ENTRIES_OF_SHARDS if num_parts == 1 else MOST_ENTRIES
-        wanted_part = layout.numel // num_parts // MESSAGES_IN_A_STEP
-        self._max_entries = num_parts * min(max_part, max(min_part, wanted_part))  # of a stack, and of a message
-        numbers = {param.name: number for number, param in enumerate(layout.params)}
-        stacks = self._stacks([param for param in layout.params if param.numel], width_of)
-        self.stacks = sorted(stacks, key=lambda stack: numbers[stack.segments[0].param.name])
-        super().__init__(self.stacks, list(self._messages()), num_parts)
+    members: tuple[TileStack, ...] = ()
 
-    def _stacks(self, params: Sequence[ParameterSlice], width_of: WidthOf) -> Iterator[Stack]:
-        """Fills a stack for each width, and yields it when it is full. It begins with the last parameter, as backward does."""
-        open_segments: dict[int, list[Segment]] = {}  # by width, in reverse order
-        entries: dict[int, int] = {}
-        for param in reversed(params):
-            width = width_of(param)
-            whole = Segment(param, 0, param.numel)
-            if width is None or param.numel % width:
-                yield Stack((whole,), param.shape)
-            elif param.numel > self._capacity(width):
-                yield from self._slices(param, width)
-            else:
-                if entries.get(width, 0) + param.numel > self._capacity(width):
-                    yield self._padded(open_segments.pop(width)[::-1], width)
-                    del entries[width]
-                open_segments.setdefault(width, []).append(whole)
-                entries[width] = entries.get(width, 0) + param.numel
-        for width, segments in open_segments.items():
-            yield self._padded(segments[::-1], width)
+    @classmethod
+    def of(cls, members: Sequence[TileStack]) -> "JoinedTileStacks":
+        segments = tuple(segment for member in members for segment in member.segments)
+        columns = tuple(each for member in members for each in member.columns)
+        shape = (sum(member.shape[0] for member in members), *members[0].tile)
+        return cls(segments, shape, columns, members[0].bits, members=tuple(members))
 
-    def _size_multiple(self, width: int) -> int:
-        """Returns the number of entries of which a full stack has a multiple.
-
-        That is a row block for each slice. If a stack has no room for that, it is a row for each slice, or else a single row.
-        """
-        sizes = (self._num_slices * ROW_BLOCK_HEIGHT * width, self._num_slices * width)
-        return next((size for size in sizes if size <= self._max_entries), width)
-
-    def _capacity(self, width: int) -> int:
-        """Returns the entries of a full stack."""
-        return max(1, self._max_entries // self._size_multiple(width)) * self._size_multiple(width)
-
-    def _slices(self, param: ParameterSlice, width: int) -> Iterator[Stack]:
-        """Cuts a large parameter into stacks of about equal size. Only the last is padded, so its states stay in one chunk."""
-        multiple = self._size_multiple(width)
-        count = ceil_div(param.numel, self._capacity(width))
-        size = ceil_div(param.numel, count * multiple) * multiple
-        *starts, last = range(0, param.numel, size)
-        for start in starts:
-            yield Stack((Segment(param, start, start + size),), _shape(size // width, width))
-        yield self._padded([Segment(param, last, param.numel)], width)
-
-    def _padded(self, segments: Sequence[Segment], width: int) -> Stack:
-        """Returns a stack whose rows are padded to equally many whole row blocks for each slice, or else for each part.
-
-        With too few rows even for that, it is not padded. ``Parts.of`` then usually cuts it by columns.
-        """
-        rows = sum(segment.numel for segment in segments) // width
-        for count in (self._num_slices, self.num_parts):
-            if rows >= SHORT_SIDE * count:
-                geometry = Geometry.of(ceil_div(rows, count), columns=1, bits=1)  # only its division of the rows is used
-                return Stack(tuple(segments), _shape(count * geometry.row_blocks * geometry.height, width))
-        return Stack(tuple(segments), _shape(rows, width))
-
-    def _messages(self) -> Iterator[list[Stack]]:
-        """Groups the stacks into messages, from the last to the first, which is the order of backward."""
-        message: list[Stack] = []
-        entries = 0
-        for stack in reversed(self.stacks):
-            if message and entries + stack.numel > self._max_entries:
-                yield message
-                message = []
-                entries = 0
-            message.append(stack)
-            entries += stack.numel
-        if message:
-            yield message
+    def runs(self) -> list[Run]:
+        runs: list[Run] = []
+        segments_before = 0
+        padding_before = 0
+        for member in self.members:
+            *of_segments, (_, padding) = member.runs()
+            runs += [(segments_before + (index or 0), chunks) for index, chunks in of_segments]
+            runs.append((None, padding + padding_before))
+            segments_before += len(member.segments)
+            padding_before += len(padding)
+        return runs
 
 
-def _shape(rows: int, width: int) -> tuple[int, int]:
-    """A flat stack has one row, by which a compressor knows that it is no matrix."""
-    return (1, rows) if width == FLAT else (rows, width)
+def _check_size(segment: Segment, view: Tensor) -> None:
+    if view.shape[1:] != (segment.numel,):
+        raise ValueError(f"the gradient of {segment.param.name} must have the shape [workers, {segment.param.numel}]")
+
+
+def _kernels_for(views: Sequence[Tensor], geometry: Geometry) -> ModuleType | None:
+    """Returns the back end whose kernels can use these gradients in place; None for plain torch."""
+    first = views[0]
+    backend = on_gpu if first.is_cuda else kernels
+    if len(first) > 1 or not backend.supports_rows(geometry, first):
+        return None
+    are_alike = all(view.dtype == first.dtype and view.device == first.device and view.is_contiguous() for view in views)
+    return backend if are_alike else None
+
+
+@dataclass(frozen=True)
+class StackPerHost:
+    """One stack for each host's row, all of one shape, so that one call compresses them."""
+
+    stacks: tuple[Stack, ...]
+    _joined_stacks: dict[tuple[int, ...], Stack | None] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.stacks[0].shape
+
+    @property
+    def geometries(self) -> list[Geometry]:
+        """The layouts of tiles that a GPU's kernels must support."""
+        return [stack.geometry for stack in self.stacks if isinstance(stack, TileStack)][:1]
+
+    def read(self, rows: Tensor, hosts: Sequence[int]) -> Tensor:
+        """Returns the stacks ``[L, entries]`` of ``rows [L, n]``, which are for these L ``hosts``. The result may be a view."""
+        if self._are_alike(hosts):
+            return self.stacks[hosts[0]].read({ROW.name: rows})
+        if (joined := self._joined(tuple(hosts))) is not None:
+            return joined.read({str(host): row for host, row in zip(hosts, rows.split(1), strict=True)}).view(len(hosts), -1)
+        return torch.cat([self.stacks[host].read({ROW.name: row}) for host, row in zip(hosts, rows.split(1), strict=True)])
+
+    def write(self, rows: Tensor, hosts: Sequence[int], stacks: Tensor) -> None:
+        """The reverse of :meth:`read`."""
+        if self._are_alike(hosts):
+            self.stacks[hosts[0]].write({ROW.name: rows}, stacks)
+            return
+        for host, row, stack in zip(hosts, rows.split(1), stacks.split(1), strict=True):
+            self.stacks[host].write({ROW.name: row}, stack)
+
+    def _joined(self, hosts: tuple[int, ...]) -> Stack | None:
+        """Returns one stack for rows that are named by their hosts; None unless all have tiles."""
+        if hosts not in self._joined_stacks:
+            members = [_of_a_host(stack, host) for host in hosts if isinstance(stack := self.stacks[host], TileStack)]
+            can_join = len(members) == len(hosts) and sum(len(each.segments) for each in members) <= MOST_TENSORS
+            self._joined_stacks[hosts] = JoinedTileStacks.of(members) if can_join else None
+        return self._joined_stacks[hosts]
+
+    def _are_alike(self, hosts: Sequence[int]) -> bool:
+        return all(self.stacks[host] is self.stacks[hosts[0]] for host in hosts)
+
+
+def _of_a_host(stack: TileStack, host: int) -> TileStack:
+    row = ParameterSlice(str(host), (), 0)
+    return TileStack(tuple(segment._replace(param=row) for segment in stack.segments), stack.shape, stack.columns, stack.bits)

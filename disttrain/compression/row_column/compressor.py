@@ -25,7 +25,7 @@ from torch import Tensor
 from disttrain.compression.base import Bound, Cast, Compressor, Contraction, Recurrence, compressors
 from disttrain.compression.row_column import geometry, in_torch, kernels, on_gpu
 from disttrain.compression.row_column.geometry import ROW_BLOCK_HEIGHT, ROW_OF_A_VECTOR, Geometry
-from disttrain.compression.vector_passes import fresh_empty, is_on_cpu
+from disttrain.core.tensors import fresh_empty, is_on_cpu
 from disttrain.worlds.parts import Parts
 
 STABLE_SHARE = {1: 0.4, 2: 0.5, 3: 0.6, 4: 0.8}
@@ -134,3 +134,28 @@ class _OfMatrices(RowColumn):
 def _with_columns(bits: Literal[1, 2, 3, 4], columns: int) -> Compressor:
     """Returns the compressor for rows of this length. 0 stands for a parameter that is too small for scales."""
     return _OfMatrices(bits=bits, columns=columns) if columns else Cast(dtype="bf16")
+
+
+class RowColumnInTiles(RowColumn):
+    """Takes a shape of three axes for tiles, and any other for small parameters, which are sent in 16 bits."""
+
+    def for_shape(self, shape: Sequence[int]) -> Compressor:
+        return _of_tiles(self.bits, shape[1], shape[2]) if len(shape) == 3 else self.with_columns(0)
+
+    def parts(self, shape: Sequence[int], count: int) -> Parts:
+        return Parts.along_first_axis(shape, count) if len(shape) == 3 else Parts.of(shape, count)
+
+
+class _OfTiles(RowColumn):
+    """The compressor for vectors of whole tiles."""
+
+    height: int
+    width: int
+
+    def geometry(self, d: int) -> Geometry:
+        return Geometry.of_tiles(d // (self.height * self.width), self.height, self.width, self.bits)
+
+
+@cache
+def _of_tiles(bits: Literal[1, 2, 3, 4], height: int, width: int) -> Compressor:
+    return _OfTiles(bits=bits, height=height, width=width)

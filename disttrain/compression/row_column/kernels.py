@@ -19,7 +19,7 @@ from disttrain.compression.native import compiled_library
 from disttrain.compression.row_column.geometry import Geometry
 from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.scattered import ScatteredRows
-from disttrain.compression.vector_passes import is_on_cpu
+from disttrain.core.tensors import is_on_cpu
 
 LEAST_ENTRIES = 2**11
 """For shorter vectors, compiling does not pay. Only the length of one vector decides, so that a real worker and a simulation of

@@ -28,6 +28,8 @@ GLOBALS = {
     STATES: ("_module_state_mapping",),
 }
 """The names that we use in torch's private modules."""
+FSDP2 = f"FSDP2 in torch {torch.__version__}"
+TORCHS_OWN = "torch.distributed.fsdp."
 
 
 def _has_setter(name: str) -> bool:
@@ -339,3 +341,8 @@ def watching_reductions(note: Callable[[Reduction, list[Tensor]], None]) -> Iter
 def has_replicas(module: nn.Module) -> bool:
     """Returns whether FSDP all-reduces any of a module's gradients between replicas, as on a hybrid mesh with several rows."""
     return any(fsdp_group.num_replicas > 1 for fsdp_group in fsdp_groups_of(module))
+
+
+def is_replaceable(collective: Any) -> bool:
+    """Returns whether the object for one of FSDP's collectives is torch's or ours, and not the program's own."""
+    return type(collective).__module__.startswith((TORCHS_OWN, "disttrain."))

@@ -9,6 +9,6 @@
    sends the compressed sums to the other hosts. While sums wait for a step's last pass, ``Discards`` drops those that the loop
    discards.
 
-`fsdp_groups.py` describes FSDP's buffers. `routes/shard_exchange/proof.py` compares both collectives with FSDP's own, once at the
-start.
+`reduce_scatter.py` describes FSDP's buffers. `routes/shard_exchange/proof.py` compares both collectives with FSDP's own, once at
+the start.
 """

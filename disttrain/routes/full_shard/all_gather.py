@@ -16,8 +16,7 @@ from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.routes.base import BaselineTraffic
-from disttrain.routes.fsdp2.inner import FSDPGroup, ShardedParameter, default_all_gather, fsdp_groups_of
-from disttrain.routes.full_shard import fsdp_groups as fsdp
+from disttrain.routes.fsdp2.inner import FSDP2, FSDPGroup, ShardedParameter, default_all_gather, fsdp_groups_of
 from disttrain.routes.refusals import refuse_graph_capture
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.passes import Passes
@@ -119,7 +118,7 @@ class _AllGather:
         self._passes = passes
         self._original = fsdp_group.all_gather
         self._streams = torch.get_device_module(exchange.world.device)
-        self._is_plain = fsdp.gathers_plain_tensors(fsdp_group)
+        self._is_plain = gathers_plain_tensors(fsdp_group)
         self.has_a_copy = exchange.keeps_a_copy and self._is_plain
 
     def formats(self) -> list[ShardFormat]:
@@ -185,9 +184,9 @@ class _AllGather:
         exchange = self.exchange
         self._gathered.before_proving(exchange)
         what = "" if self._has_the_layout(own) else "it lays out the shards in a way that disttrain does not know"
-        refuse_a_difference(exchange, "all-gather", fsdp.FSDP2, what)
+        refuse_a_difference(exchange, "all-gather", FSDP2, what)
         if ("all-gather", own.dtype) not in exchange.proven:
-            prove_all_gather(exchange, own, partial(self._by_fsdp, group), fsdp.FSDP2)
+            prove_all_gather(exchange, own, partial(self._by_fsdp, group), FSDP2)
             exchange.proven.add(("all-gather", own.dtype))
         if self._part is not None and self._part.formats != self.formats():  # the program has converted the model
             self._passes.copy.wait()
@@ -207,3 +206,7 @@ def gathered_weights_of(module: nn.Module) -> GatheredWeights | None:
     """Returns the object that has replaced a sharded module's all-gathers, if there is one."""
     gathered = _BY_MODULE.get(module)
     return None if gathered is None else gathered()
+
+
+def gathers_plain_tensors(fsdp_group: FSDPGroup) -> bool:
+    return all(parameter.is_plain for parameter in fsdp_group.parameters)

@@ -9,13 +9,21 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from disttrain.compression.messages.shards import RowOfShards, Shard
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
 from disttrain.core.wrapping import replaced
 from disttrain.routes.base import BaselineTraffic
-from disttrain.routes.fsdp2.inner import FSDPGroup, Reduction, default_reduce_scatter, watching_reductions
-from disttrain.routes.full_shard import fsdp_groups as fsdp
+from disttrain.routes.fsdp2.inner import (
+    FSDP2,
+    FSDPGroup,
+    Reduction,
+    ShardedParameter,
+    default_reduce_scatter,
+    is_replaceable,
+    watching_reductions,
+)
 from disttrain.routes.partial_gradients import PartialGradients
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.proof import prove_reduce_scatter, refuse_a_difference
@@ -24,6 +32,10 @@ from disttrain.worlds.traffic import all_reduce_wire_bytes, all_to_all_wire_byte
 DIVIDES_DIFFERENTLY = (
     "FSDP divides this pass's gradients in another way than those of the step's earlier passes, whose sums for the other hosts "
     "still wait: call set_gradient_divide_factor before a step's first pass, and give a MixedPrecisionPolicy its reduce_dtype"
+)
+OWN_COLLECTIVE = (
+    "the program gives FSDP its own {collective} ({kind}), and the strategy would replace it: remove that call of "
+    "set_custom_{setter}, or use the strategy ddp"
 )
 
 
@@ -73,7 +85,7 @@ class ReduceScatter:
         """FSDP calls it for every group in every pass, also for one that the pass has not used."""
         fsdp_group = self._fsdp_group
         with ending_with_the_message():
-            fsdp.refuse_own_collectives(fsdp_group)
+            refuse_own_collectives(fsdp_group)
         self._discards.before_reducing(self)
         if self._deferred and fsdp_group.reduces and not self._defers(fsdp_group):
             self._give_zeros_to_the_deferred()
@@ -113,7 +125,7 @@ class ReduceScatter:
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> None:
         exchange = self._exchange
-        factor = fsdp.factor_of(op, group.size())
+        factor = factor_of(op, group.size())
         with ending_with_the_message():
             self._prove(input_tensor, group, op, factor)
             self._check_the_later_division(input_tensor, op)
@@ -123,7 +135,7 @@ class ReduceScatter:
         names = [name for name, each in self._parameters.items() if each.sharded.requires_grad or name in present]
         # The buffer's dtype may depend on the parameters that a pass has used. A new bucket would lose the sums that wait.
         self._first_dtype = self._first_dtype or input_tensor.dtype
-        row = fsdp.row_of([self._parameters[name] for name in names], names, [self._first_dtype] * len(names), group.size())
+        row = row_of([self._parameters[name] for name in names], names, [self._first_dtype] * len(names), group.size())
         bucket = exchange.gradient_bucket([row] * exchange.hosts.num_hosts, input_tensor)
         exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
         self._deferred = self._deferred | present if defers else set()
@@ -145,12 +157,10 @@ class ReduceScatter:
         exchange = self._exchange
         entries = sum(self._parameters[name].padded_size.numel() for name in self._present)
         if entries * group.size() != len(buffer):  # this is so in all processes, or FSDP's own collective would fail too
-            refuse_a_difference(
-                exchange, "reduce-scatter", fsdp.FSDP2, "it lays out gradients in a way that disttrain does not know"
-            )
+            refuse_a_difference(exchange, "reduce-scatter", FSDP2, "it lays out gradients in a way that disttrain does not know")
         settings = ("reduce-scatter", buffer.dtype, str(getattr(op, "op", op)))
         if settings not in exchange.proven:
-            prove_reduce_scatter(exchange, buffer, factor, partial(_by_fsdp, group, op), fsdp.FSDP2)
+            prove_reduce_scatter(exchange, buffer, factor, partial(_by_fsdp, group, op), FSDP2)
             exchange.proven.add(settings)
 
     def _count(self, buffer: Tensor, group: Any, defers: bool) -> None:
@@ -195,3 +205,28 @@ class Discards:
 
 def _by_fsdp(group: Any, op: Any, output: Tensor, sample: Tensor) -> None:
     default_reduce_scatter()(output_tensor=output, input_tensor=sample, group=group, op=op)
+
+
+def row_of(
+    parameters: Sequence[ShardedParameter], names: Sequence[str], dtypes: Sequence[torch.dtype], num_processes: int
+) -> RowOfShards:
+    """Describes a row of FSDP's buffer. FSDP pads all shards of a parameter to one shape, and cuts no row of a matrix."""
+    sizes = [parameter.padded_size for parameter in parameters]
+    shapes = [(num_processes * size[0], *size[1:]) for size in sizes]
+    return tuple(Shard(*each) for each in zip(names, shapes, (size.numel() for size in sizes), dtypes, strict=True))
+
+
+def factor_of(operation: Any, num_processes: int) -> float:
+    """Returns the factor by which a reduction multiplies the processes' sum."""
+    if operation == dist.ReduceOp.AVG:
+        return 1 / num_processes
+    if operation == dist.ReduceOp.PREMUL_SUM:
+        return float(operation.__getstate__()[1])
+    return 1.0  # the proof refuses anything but a sum
+
+
+def refuse_own_collectives(fsdp_group: FSDPGroup) -> None:
+    for name, collective in (("all-gather", fsdp_group.all_gather), ("reduce-scatter", fsdp_group.reduce_scatter)):
+        if not is_replaceable(collective):
+            kind = type(collective).__name__
+            raise UserError(OWN_COLLECTIVE.format(collective=name, kind=kind, setter=name.replace("-", "_")))

@@ -7,10 +7,12 @@ In a step that accumulates gradients, the sums for other hosts wait for the last
 the loop has called FSDP's ``set_requires_all_reduce`` or ``set_is_last_backward``.
 """
 
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
@@ -22,10 +24,9 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.optim import MatrixOptimizer
 from disttrain.routes.base import BaselineTraffic, LossScale, Route, RouteSetup, TrainingLoop
-from disttrain.routes.fsdp2.inner import FSDPGroup, fsdp_groups_of, sharded_modules
-from disttrain.routes.full_shard import fsdp_groups as fsdp
+from disttrain.routes.fsdp2.inner import FSDPGroup, fsdp_groups_of, is_replaceable, sharded_modules
 from disttrain.routes.full_shard.all_gather import GatheredWeights, gathered_weights_of
-from disttrain.routes.full_shard.reduce_scatter import Discards, ReduceScatter
+from disttrain.routes.full_shard.reduce_scatter import Discards, ReduceScatter, refuse_own_collectives
 from disttrain.routes.handshake import connect
 from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
 from disttrain.routes.refusals import refuse_compiled_autograd, refuse_other_accelerators, refuse_what_needs_an_optimizer
@@ -114,14 +115,14 @@ class FullShardRoute(Route):
         self._has_a_new_pass = False  # whether a forward pass has begun since the last reduction
         self._passes = 0  # those that have added to the present gradients
         for fsdp_group in self._fsdp_groups:
-            fsdp.refuse_own_collectives(fsdp_group)
+            refuse_own_collectives(fsdp_group)
         self._weights = GatheredWeights(module, self._fsdp_groups, self.baseline, True, DTYPES.get(precision or ""))
         undo.callback(self._free_the_copies)
         self._first.note_float32(self._weights.trained_entries, IN_BFLOAT16 if precision is None else CONFIG_IN_BFLOAT16)
         self._discards = Discards()
         self._discards.scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
         watch_steps(self._before_step, self._after_step, self._undo)
-        for fsdp_module in fsdp.outermost(fsdp_modules_of(module)):
+        for fsdp_module in outermost(fsdp_modules_of(module)):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
         self._include_other_models()
 
@@ -158,11 +159,10 @@ class FullShardRoute(Route):
         """Replaces the all-gathers of each new sharded model that has no route, if its processes are among ours."""
         new = [module for module in sharded_modules() if module not in self._seen]
         self._seen.update(new)
-        for module in fsdp.outermost(new) if self._first.keeps_a_copy else ():
+        for module in outermost(new) if self._first.keeps_a_copy else ():
             exchanges = self._exchanges_of(module)
             is_free = (
-                all(fsdp.is_replaceable(fsdp_group.all_gather) for fsdp_group in exchanges)
-                and gathered_weights_of(module) is None
+                all(is_replaceable(fsdp_group.all_gather) for fsdp_group in exchanges) and gathered_weights_of(module) is None
             )
             if exchanges and is_free:
                 self._others.add(GatheredWeights(module, exchanges, self.baseline, is_trained=False))
@@ -191,7 +191,7 @@ class FullShardRoute(Route):
         return not is_last and self._may_defer(fsdp_group)
 
     def _may_defer(self, reduced: FSDPGroup) -> bool:
-        if self._can_defer is not False and fsdp.reduces_in_fp16(reduced):  # all passes' sum would have to fit into one's buffer
+        if self._can_defer is not False and reduces_in_fp16(reduced):  # all passes' sum would have to fit into one's buffer
             self._first.log_once(EACH_PASS.format(reason=IN_FP16))
             self._can_defer = False
         if self._can_defer is None:
@@ -231,3 +231,13 @@ class FullShardRoute(Route):
     def restore_process_state(self, saved: dict[str, Tensor]) -> None:
         for exchange in self._exchanges.values():
             exchange.restore(saved)
+
+
+def outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:
+    """Returns those of the sharded ``modules`` that lie in no other."""
+    inner = {fsdp_module for module in modules for fsdp_module in fsdp_modules_of(module)[1:]}
+    return [module for module in modules if module not in inner]
+
+
+def reduces_in_fp16(fsdp_group: FSDPGroup) -> bool:
+    return any(each.sharded.requires_grad and each.reduced_dtype == torch.float16 for each in fsdp_group.parameters)

@@ -23,7 +23,7 @@ from disttrain.compression.means.compressed_mean import CompressedMeanConfig
 from disttrain.compression.means.grouped_mean import Packing, packing_for
 from disttrain.compression.messages.shards import Planner, RowOfShards, plan_messages
 from disttrain.compression.power_sgd import PowerSGD
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.core.errors import UserError
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger

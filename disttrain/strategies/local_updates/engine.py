@@ -34,10 +34,11 @@ from disttrain.compression import EF14
 from disttrain.compression.means.compressed_mean import CompressedMean
 from disttrain.compression.means.grouped_mean import stacking_for
 from disttrain.compression.means.vector_parts import SentParts, Uncut, VectorParts
-from disttrain.compression.vector_passes import fresh_zeros, in_chunks
+from disttrain.compression.vector_passes import in_chunks
 from disttrain.core import random
 from disttrain.core.parameters import Layout
 from disttrain.core.products import lengths
+from disttrain.core.tensors import fresh_zeros
 from disttrain.strategies.base import share_of_ddp
 from disttrain.strategies.local_updates.config import Landing as Landing, LocalUpdatesConfig as LocalUpdatesConfig
 from disttrain.strategies.local_updates.fragments import Fragment, fragments_of

@@ -9,7 +9,7 @@ from hypothesis import given, strategies as st
 from disttrain.compression import RowColumn
 from disttrain.compression.messages import shards as messages
 from disttrain.compression.messages.shards import Shard, ShardRange, plan_messages
-from disttrain.compression.row_column.in_tiles import RowColumnInTiles
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.routes.full_shard import reduce_scatter as gradients
 from disttrain.routes.shard_exchange.gradients import GradientBucket
 from tests.routes.full_shard.loops import Habits, Loop, on_hosts_of
