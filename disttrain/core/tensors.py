@@ -82,3 +82,10 @@ def fresh_zeros(like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
 def fresh_empty(like: Tensor) -> Tensor:
     """``torch.empty_like(like)``, contiguous."""
     return fresh_zeros(like) if like.nbytes >= LARGE_BYTES and is_on_cpu(like) else like.new_empty(like.shape)
+
+
+def overwrite(gradients: Sequence[Tensor], means: Sequence[Tensor]) -> None:
+    """Copies each mean into its gradient, unless the two are the same tensor."""
+    pairs = [(gradient, mean) for gradient, mean in zip(gradients, means, strict=True) if mean is not gradient]
+    if pairs:
+        copy_each_([gradient for gradient, _ in pairs], [mean.expand_as(gradient) for gradient, mean in pairs])

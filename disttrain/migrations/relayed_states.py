@@ -39,9 +39,9 @@ def take_relayed_states(strategy: Strategy, part: OwnShards, saved: Mapping[str,
         copy_to_shards(part.model, division.slices, vector.to(part.x.device), shards)
         for name, state in states[kind].items():
             state.copy_(shards[name].view(state.shape))
-    strategy.take_states(states)
+    strategy.load_states(states)
     if SERVER_ERROR in states.keys() & saved.keys():
-        strategy.take_server_errors(states[SERVER_ERROR])
+        strategy.load_server_errors(states[SERVER_ERROR])
 
 
 def _as_a_vector(strategy: Strategy, kind: str, state: Tensor, owned: Layout) -> Tensor | None:

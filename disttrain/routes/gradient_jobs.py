@@ -11,8 +11,9 @@ import torch
 from torch import Tensor
 
 from disttrain.core.parameters import Layout, ParameterSlice
+from disttrain.core.tensors import overwrite
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import ReducesInPlace, overwrite, reduce_in_place
+from disttrain.strategies.roles import ReducesInPlace, reduce_in_place
 from disttrain.worlds.world import InFlight, Lane
 
 MOST_JOBS = 64

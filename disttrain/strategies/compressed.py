@@ -5,12 +5,12 @@ All workers apply the same mean to the same optimizer, so the recipe is DDP's. `
 The three settings use the quantizer ``row_column``. It cuts matrices into small blocks, the tiles, and gives each row and each
 column of a tile a scale.
 
-Backward passes a step's gradients to ``reduce_in_place``, some parameters at a time. A ``GroupedMean`` fuses them into a few
-messages. Each of several hosts averages its own workers first, and each of its processes sends a part (`in_groups.py`).
-Gradients that are not finite never enter the error feedback.
+Backward passes a step's gradients to ``reduce_in_place``, some parameters at a time, and that to a ``GradientMean``. Usually this
+is a ``GroupedMean``, which fuses them into a few messages. Each of several hosts averages its own workers first, and each of its
+processes sends a part (`in_groups.py`). Gradients that are not finite never enter the error feedback.
 
-In two other cases, a ``CompressedMean`` sends each parameter by itself: if a hub or another process passes the messages on, and
-if a host's only worker has another compressor.
+In two other cases, each parameter is sent by itself: if a hub or another process passes the messages on, and if a host's only
+worker has another compressor.
 
 Among many senders, an exchange has two phases, like a reduce-scatter and an all-gather. Each sender is then the server of one
 slice: it averages that slice and compresses the mean, which leaves a ``SERVER_ERROR``. See `compression/means/reducers.py`.
@@ -21,26 +21,18 @@ Checkpoints call the methods under "states": see `roles.py`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
 from disttrain.compression import EF14, EF21, CompactEF14, Compressor, EControl, Feedback, NoFeedback, PowerSGD, RowColumn
-from disttrain.compression.base import MissingMethod, is_built_in
+from disttrain.compression.base import MissingMethod
 from disttrain.compression.feedback.states import is_expendable
-from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.means.grouped_mean import (
-    GroupedMean,
-    Packing,
-    StepOptions,
-    packing_for,
-    plan_for,
-    whole_states,
-    without_index,
-)
+from disttrain.compression.means.compressed_mean import CompressedMeanConfig
+from disttrain.compression.means.gradient_mean import MeanByParameter, StepOptions
+from disttrain.compression.means.grouped_mean import GroupedMean, Packing, packing_for, plan_for, whole_states, without_index
 from disttrain.compression.means.moving_states import LaidOutStates, move_states
 from disttrain.compression.means.reducers import SERVER_ERROR
 from disttrain.core.following_defaults import FollowingDefaults
@@ -54,12 +46,10 @@ from disttrain.strategies.roles import (
     HasStatesByParameter,
     OnlyAveragesGradients,
     StateLayout,
-    overwrite,
     report_lost_errors,
 )
 from disttrain.worlds.group_lanes import GroupLanes, lanes_without_groups, sends_directly
-from disttrain.worlds.messages import EMPTY_HEADER, Attendance, Header
-from disttrain.worlds.weighing import Weights
+from disttrain.worlds.messages import EMPTY_HEADER
 
 FEEDBACK_OF_ROW_COLUMN = {1: EF14(decay=0.8), 2: EF14(decay=0.9), 3: EF14(decay=0.9), 4: EF14(decay=0.9)}
 """By bits, the default feedback of ``row_column``. An old error says little about the present weights."""
@@ -67,14 +57,6 @@ FEEDBACK_OF_QUANTIZED = {1: CompactEF14(decay=0.8), 2: CompactEF14(), 3: Compact
 """By bits, the feedback of ``quantized``."""
 KEEPS_SCALES = "keeps_scales"
 """With this key in a saved arrangement, a run that began without tiles goes on without them. ``compressed`` always does."""
-
-
-class _Exchanged(NamedTuple):
-    """A step's exchange whose flag ``finite`` is not read yet. Only an elastic run needs the last two fields."""
-
-    finite: Tensor
-    header: Header
-    attendance: Attendance
 
 
 class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, InGroups):
@@ -86,13 +68,14 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     """
 
     temporary_copies = 4.0
+    mean: MeanByParameter | GroupedMean
 
     def __init__(self, config: "CompressedConfig") -> None:
         super().__init__(config)
-        self.mean: CompressedMean | GroupedMean = CompressedMean(config)
         self._lanes_without_groups: GroupLanes | None = None
+        self._packing_of_a_new_run = packing_for(config)
         # A checkpoint may change these two: see rearrange().
-        self._packing = packing_for(config)
+        self._packing = self._packing_of_a_new_run
         self._keeps_scales = False
         self._saved_group_size: int | None = None
         self._saved_packing: Packing | None = None
@@ -105,8 +88,10 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         """Creates ``mean`` for the present groups, with new states of error feedback."""
         layout = self.layout
         whole = self.world.part.whole(layout)  # the unsharded model's; it differs only under FSDP
-        mean = CompressedMean(self.config)
+        mean = MeanByParameter(self.config, self.gradients or self.world)
         self.mean = mean  # frees the old states before the new ones are allocated
+        # A hub or a sharded worker's leader passes the messages on. Both need a payload for each parameter.
+        self._is_relayed = self.group_lanes is None and not sends_directly(self.world)
         if self._is_relayed:
             self._packing = Packing.BY_WIDTH
         if self.group_lanes is None and self._packing is not Packing.TILES:
@@ -114,14 +99,8 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         else:
             self.mean = GroupedMean(self.config, self._senders(), layout, whole, self.x, self.seed, self._packing)
         self._reduced: set[str] = set()  # the parameters of this step so far
-        self._finite_flags: list[Tensor] = []  # for each call of this step, whether all was finite; a GroupedMean has its own
-        self._exchanged: _Exchanged | None = None
+        self._unread_flag: Tensor | None = None  # whether the last exchange was finite
         self._finite = True
-
-    @property
-    def _is_relayed(self) -> bool:
-        """Whether a hub or a sharded worker's leader passes the messages on. Both need a payload for each parameter."""
-        return self.group_lanes is None and not sends_directly(self.world)
 
     def _senders(self) -> GroupLanes:
         if self.group_lanes is not None:
@@ -132,7 +111,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
 
     def _repack(self) -> None:
         """Moves the states into this run's packing, if a checkpoint had them in another one."""
-        packing = Packing.BY_WIDTH if self._is_relayed or self._keeps_scales else packing_for(self.config)
+        packing = Packing.BY_WIDTH if self._is_relayed or self._keeps_scales else self._packing_of_a_new_run
         if packing is self._packing:
             return
         old = LaidOutStates.of(self.mean, self._senders())
@@ -146,20 +125,14 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
         """Returns the gradients' mean. The step ends when all of its parameters were reduced."""
         self._note_params(units)
-        if isinstance(self.mean, CompressedMean):
-            means = self._reduce_by_parameter(self.mean, units, gradients, overwrites=False)
-            return [mean.to(gradient.dtype) for gradient, mean in zip(gradients, means, strict=True)]
-        means = self.mean.pipeline.reduce(units, gradients)
-        self._end_fused_exchange(self.mean)
+        means = self.mean.reduce(units, gradients)
+        self._end_a_complete_exchange()
         return means
 
     def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         self._note_params(params)
-        if isinstance(self.mean, CompressedMean):
-            overwrite(gradients, self._reduce_by_parameter(self.mean, params, gradients, overwrites=True))
-            return
-        self.mean.pipeline.reduce_(params, gradients)
-        self._end_fused_exchange(self.mean)
+        self.mean.reduce_(params, gradients)
+        self._end_a_complete_exchange()
 
     def before_the_first_job(self) -> None:
         """Commits the last step, unless that has been done. Inside a job, the CPU would wait for the GPU."""
@@ -173,61 +146,31 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             self.settle()
             self._repack()
             self._reduced = set()
-            self._finite_flags = []
             is_compressed = int(self.mean.exchanges) >= self.config.warmup_steps
             scale = None if self.context.loss_scale is None else self.context.loss_scale()
-            self._options = StepOptions(is_compressed, self.context.find_unused_parameters, scale)
-            if isinstance(self.mean, GroupedMean):
-                self.mean.options = self._options
+            header = self.world.header(0, self.work, lambda: self.context.validity.next_gradient(self.x))
+            if header.update is None:  # not an elastic run, so the gradients are weighted by their samples already
+                header = EMPTY_HEADER
+            self.mean.begin_step(StepOptions(is_compressed, self.context.find_unused_parameters, scale, header))
         self._reduced |= names
 
-    def _reduce_by_parameter(
-        self, mean: CompressedMean, params: Sequence[ParameterSlice], gradients: Sequence[Tensor], overwrites: bool
-    ) -> list[Tensor]:
-        """Returns the means if each parameter is sent by itself. With ``overwrites``, the gradients' memory may be reused."""
-        is_compressed, may_be_unused, scale = self._options
-        unscaled = list(gradients)
-        if scale is not None:  # a GradScaler's factor changes, so error feedback must not contain it
-            unscaled = [gradient.to(mean.dtype, copy=not overwrites) for gradient in gradients]
-            overwrites = True
-            torch._foreach_div_(unscaled, scale)
-        lane = self.gradients or self.world
-        num_samples = self.work
-        header = self.world.header(0, num_samples, lambda: self.context.validity.next_gradient(self.x))
-        if header.update is None:  # not an elastic run, so the gradients are weighted by their samples already
-            header = EMPTY_HEADER
-        if is_compressed:
-            means, finite, attendance = mean.exchange_update(lane, params, unscaled, header, may_be_unused, overwrites=overwrites)
-        else:
-            means, finite, attendance = mean.exchange_plainly(lane, params, unscaled, header)
-        self._finite_flags.append(finite)
-        if len(self._reduced) == len(self.layout.params):
-            self._end_exchange(_Exchanged(torch.stack(self._finite_flags).all(), header, attendance))
-        if scale is not None:
-            if not is_built_in(mean.feedback):  # a user's rule might return its own states, which must not be scaled
-                means = [tensor.clone() for tensor in means]
-            torch._foreach_mul_(means, scale)
-        return means
-
-    def _end_fused_exchange(self, mean: GroupedMean) -> None:
-        """Ends the step's exchange if all parameters have come. Here every worker counts, and all count equally."""
-        if len(self._reduced) == len(self.layout.params):
-            self._end_exchange(_Exchanged(mean.was_finite(), EMPTY_HEADER, self.world.everybody(Weights(self.world.size))))
-
-    def _end_exchange(self, exchanged: _Exchanged) -> None:
-        """Ends the step's exchange. Reading ``finite`` would wait for a GPU, so there the commit comes later."""
-        self.context.validity.note(exchanged.attendance)  # an elastic run may have left this worker's gradients out
+    def _end_a_complete_exchange(self) -> None:
+        """Ends the exchange if all parameters have come. Reading its flag would wait for a GPU, so there that is put off."""
+        if len(self._reduced) < len(self.layout.params):
+            return
         self._reduced = set()
-        self._exchanged = exchanged
-        if not exchanged.finite.is_cuda:
+        self._unread_flag, attendance = self.mean.end_step()
+        if attendance is not None:
+            self.context.validity.note(attendance)  # an elastic run may have left this worker's gradients out
+        if not self._unread_flag.is_cuda:
             self.settle()
 
     def settle(self) -> None:
         """Reads whether the last step's gradients were all finite, and if so commits the step. On a GPU, this synchronizes."""
-        if self._exchanged is None:
+        finite = self._unread_flag
+        if finite is None:
             return
-        finite, header, attendance = self._exchanged
-        self._exchanged = None
+        self._unread_flag = None
         assert self.gradients is not None
         with self.gradients.on_its_stream():
             self._finite = bool(finite)
@@ -235,7 +178,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
             # A sharded worker's processes must all commit, or none. A GroupedMean has compared their flags already.
             self._finite = not self._in_any_process(not self._finite)
         if self._finite:
-            self.mean.commit(header, attendance)
+            self.mean.commit_step()
 
     def _in_any_process(self, is_true: bool) -> bool:
         """Returns the logical or over all processes of a sharded worker. Inside a job, it must use the lane's own channel."""
@@ -254,8 +197,7 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         """Drops this worker's error feedback. Its model is the common one anyway."""
         for state in self.local.values():
             state.zero_()
-        if isinstance(self.mean, CompressedMean):
-            self.mean.lose_estimates(0)  # row 0 is this worker; only rules such as EF21 keep estimates of the gradient
+        self.mean.lose_estimates(0)  # row 0 is this worker; only rules such as EF21 keep estimates of the gradient
 
     @property
     def shared(self) -> dict[str, Tensor]:
@@ -268,26 +210,16 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
     @property
     def state_layouts(self) -> dict[str, StateLayout]:
         """Each state covers fragment 0, which is the whole model, and has no padding between parameters."""
-        mean = self.mean
-        assert isinstance(mean, CompressedMean), "a worker that relays its parts is in no group"
-        return {kind: StateLayout((0,), is_packed=True, size_of=partial(mean.entries_in, kind)) for kind in mean.states}
+        return {kind: StateLayout((0,), is_packed=True, size_of=size_of) for kind, size_of in self.mean.entries_by_kind().items()}
 
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
-        assert isinstance(self.mean, GroupedMean)
         return self.mean.states_by_parameter()
 
-    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
-        assert isinstance(self.mean, GroupedMean)
-        self.mean.take_states(states)
+    def load_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+        self.mean.load_states(states)
 
-    def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
-        if isinstance(self.mean, GroupedMean):
-            self.mean.take_server_errors(errors)
-            return
-        flat_errors = torch.zeros(1, self.layout.d, dtype=self.mean.dtype, device="cpu")
-        for param in (each for each in self.layout.params if each.name in errors):
-            param.flat(flat_errors).copy_(errors[param.name])
-        self.mean.server_errors.restore(flat_errors)
+    def load_server_errors(self, errors: Mapping[str, Tensor]) -> None:
+        self.mean.load_server_errors(errors)
 
     @property
     def arrangement(self) -> dict[str, int]:
@@ -339,10 +271,10 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         plan = plan_for(self.config, self.layout, self.layout, size, servers, packing)
         rule = self.config.feedback
         has_all = without_index(saved[0]).keys() >= {*rule.local, *rule.shared}
-        if isinstance(mean, GroupedMean) and has_all and size == self.group_size and plan.stacks == mean.plan.stacks:
+        if has_all and size == self.group_size and mean.has_the_stacks_of(plan):
             mean.adopt(saved)
         else:
-            mean.take_whole(whole_states(saved, self.config, self.layout, plan))
+            mean.load_whole(whole_states(saved, self.config, self.layout, plan))
 
     @property
     def description(self) -> str:

@@ -205,13 +205,13 @@ class Delayed(HasArrangement, HasStateLayouts, HasStatesByParameter, MayDelayGra
                 states[kind] = {param.name: param.flat(vector) for param in self.layout.params}
         return states
 
-    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+    def load_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
         if isinstance(self.inner, HasStatesByParameter):
-            self.inner.take_states(states)
+            self.inner.load_states(states)
 
-    def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
+    def load_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         if isinstance(self.inner, HasStatesByParameter):
-            self.inner.take_server_errors(errors)
+            self.inner.load_server_errors(errors)
 
     @property
     def arrangement(self) -> dict[str, int]:

@@ -15,12 +15,12 @@ from disttrain.compression.base import DTYPES
 from disttrain.compression.means.pipelines import ByParts
 from disttrain.compression.messages.by_width import FLAT, Stacking
 from disttrain.core.parameters import ParameterSlice
-from disttrain.core.tensors import is_on_cpu
+from disttrain.core.tensors import is_on_cpu, overwrite
 from disttrain.strategies.base import Strategy, StrategyConfig, strategies
 from disttrain.strategies.delayed import Delayed
 from disttrain.strategies.in_groups import InGroups, needs_of_groups
 from disttrain.strategies.needs import Capability, Need
-from disttrain.strategies.roles import OnlyAveragesGradients, overwrite
+from disttrain.strategies.roles import OnlyAveragesGradients
 from disttrain.worlds.group_lanes import check_division
 from disttrain.worlds.messages import Packed, Result
 from disttrain.worlds.parts import cut

@@ -18,7 +18,7 @@ from torch import Tensor
 from disttrain.compression.feedback.compact_error import COMPACT_ERROR
 from disttrain.core.log import logger
 from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.core.tensors import copy_each_
+from disttrain.core.tensors import overwrite
 from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.world import InFlight, Lane, World
@@ -233,16 +233,16 @@ class HasStatesByParameter(ABC):
     def states_by_parameter(self) -> dict[str, dict[str, Tensor]]:
         """Returns the states that grow with the model, as ``[1, entries]`` by their kind and by each parameter's name.
 
-        They are restored by copying into them, and passing them to :meth:`take_states`. The server errors then go to
-        :meth:`take_server_errors`. They are what a host has lost in compressing its slice of the mean, under
+        They are restored by copying into them, and passing them to :meth:`load_states`. The server errors then go to
+        :meth:`load_server_errors`. They are what a host has lost in compressing its slice of the mean, under
         ``reducer=two_phase``.
         """
 
-    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:  # noqa: B027
+    def load_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:  # noqa: B027
         """Stores those results of :meth:`states_by_parameter` that are copies."""
 
     @abstractmethod
-    def take_server_errors(self, errors: Mapping[str, Tensor]) -> None: ...
+    def load_server_errors(self, errors: Mapping[str, Tensor]) -> None: ...
 
 
 def idle_zeros(strategy: Strategy) -> dict[str, Tensor]:
@@ -282,13 +282,6 @@ def reduce_in_place(strategy: Strategy, params: Sequence[ParameterSlice], gradie
         strategy.reduce_in_place(params, gradients)
     else:
         overwrite(gradients, strategy.reduce(params, gradients))
-
-
-def overwrite(gradients: Sequence[Tensor], means: Sequence[Tensor]) -> None:
-    """Copies each mean into its gradient, unless the two are the same tensor."""
-    pairs = [(gradient, mean) for gradient, mean in zip(gradients, means, strict=True) if mean is not gradient]
-    if pairs:
-        copy_each_([gradient for gradient, _ in pairs], [mean.expand_as(gradient) for gradient, mean in pairs])
 
 
 class Shards(NamedTuple):

@@ -7,7 +7,7 @@ import torch
 
 from disttrain.compression.feedback.compact_error import COMPACT_KINDS, add_error_
 from disttrain.compression.means.grouped_mean import GroupedMean, Packing
-from disttrain.compression.messages import plan, stacks
+from disttrain.compression.messages import by_width, plan
 from disttrain.core.parameters import lay_out
 from disttrain.worlds import StackedWorld
 
@@ -18,7 +18,7 @@ SHAPES = [(300, 64), (64,), (40, 64), (9, 64), (48, 8), (2, 40), (16, 3, 3, 3), 
 def small_stacks(entries=2**11):
     """Lets a small model have several stacks of a width, and parameters that fill several."""
     of_tiles = patch.multiple(plan, LEAST_ENTRIES=entries, LEAST_FOR_A_SLICE=1)
-    with of_tiles, patch.multiple(stacks, LEAST_ENTRIES=entries, LEAST_FOR_A_SERVER=1):
+    with of_tiles, patch.multiple(by_width, LEAST_ENTRIES=entries, LEAST_FOR_A_SERVER=1):
         yield
 
 

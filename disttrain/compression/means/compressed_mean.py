@@ -504,7 +504,7 @@ class CompressedMean:
         if SERVER_ERROR in saved[0] and sees_all_servers and not self.feedback.means:
             self.server_errors.adopt(saved)
 
-    def take_whole(self, states: Mapping[str, Tensor]) -> None:
+    def load_whole(self, states: Mapping[str, Tensor]) -> None:
         """Resumes from a run whose workers were in groups, with the states that ``whole_states`` of `grouped_mean.py` returns."""
         for kind, whole in states.items():
             self.memory.now[kind].copy_(whole)

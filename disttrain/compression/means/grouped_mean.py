@@ -11,7 +11,6 @@ the mean again. The bytes that a group sends then grow neither with its members 
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -20,7 +19,8 @@ from disttrain.compression.base import is_built_in
 from disttrain.compression.feedback.compact_error import CODE, CompactEF14
 from disttrain.compression.feedback.states import States, is_expendable
 from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
-from disttrain.compression.means.pipelines import ByParts, MeanInPlace, MessagePipeline, OnCopies
+from disttrain.compression.means.gradient_mean import GradientMean, StepOptions
+from disttrain.compression.means.pipelines import ByParts, MeanInPlace, OnCopies
 from disttrain.compression.means.reducers import SERVER_ERROR, Exchange, TwoPhase
 from disttrain.compression.messages.by_width import FLAT, Stacking
 from disttrain.compression.messages.plan import MessagePlan, Tiling
@@ -29,19 +29,7 @@ from disttrain.compression.row_column import on_gpu
 from disttrain.compression.row_column.compressor import RowColumn, RowColumnInTiles
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.worlds.group_lanes import GroupLanes
-from disttrain.worlds.messages import Attendance, Header
 from disttrain.worlds.parts import Parts
-
-
-class StepOptions(NamedTuple):
-    """How the gradients of one step are exchanged."""
-
-    is_compressed: bool = True
-    """False in the warm-up."""
-    may_be_unused: bool = False
-    """Whether a parameter may have no gradient on any worker: see `compression/feedback/unused.py`."""
-    scale: Tensor | float | None = None
-    """A GradScaler's factor, if there is one. It is divided out during the exchange, so that it enters no state."""
 
 
 class Packing(Enum):
@@ -129,18 +117,12 @@ def group_wire_bytes(config: CompressedMeanConfig, layout: Layout, group_size: i
     return group_size * exchange.wire_bytes(sent.params, num_groups)
 
 
-class GroupedMean:
-    """Averages gradients by :attr:`pipeline`, and keeps the states. All workers count equally.
+class GroupedMean(GradientMean):
+    """Averages gradients in the messages of a plan, and keeps the states. All workers count equally.
 
     A real process has one local rank in its group, and a simulation has all. ``group_lanes`` has the lanes of
-    ``group_lanes.num_groups`` groups, with ``group_lanes.size`` processes each. The strategy uses this class in place of a
-    :class:`CompressedMean`, so the members for committing and for checkpoints have the same names.
-
-    Attributes:
-        options: the caller sets them before the first gradients of a step.
+    ``group_lanes.num_groups`` groups, with ``group_lanes.size`` processes each.
     """
-
-    options = StepOptions()
 
     def __init__(
         self,
@@ -184,10 +166,15 @@ class GroupedMean:
             geometries += [geometry._replace(bits=CODE.bits) for geometry in geometries]
         on_gpu.prepare(x.device, geometries, x.dtype, rule.local if rule.recurrence is not None else ())
 
-    @property
-    def pipeline(self) -> MessagePipeline:
-        """The pipeline for this step's gradients."""
-        return self._in_place if self._in_place is not None and self.options.is_compressed else self._by_parts
+    def begin_step(self, options: StepOptions) -> None:
+        super().begin_step(options)
+        self._pipeline = self._in_place if self._in_place is not None and options.is_compressed else self._by_parts
+
+    def reduce(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
+        return self._pipeline.reduce(params, gradients)
+
+    def reduce_(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
+        self._pipeline.reduce_(params, gradients)
 
     def _across(
         self, local_rank: int, params: Sequence[ParameterSlice], own: Sequence[Tensor], is_complete: bool
@@ -195,7 +182,7 @@ class GroupedMean:
         """Averages one local rank's parts over the groups. It runs as a job of the lane between them."""
         mean = self.means[local_rank]
         lane = self._group_lanes.across[local_rank]
-        is_compressed, may_be_unused, scale = self.options
+        is_compressed, may_be_unused, scale, _ = self.options
         widened = [part.to(mean.dtype) for part in own]
         vectors = widened if scale is None else [part / scale for part in widened]
         if is_compressed:
@@ -211,14 +198,13 @@ class GroupedMean:
             return [part.mul_(scale) for part in means]
         return [part * scale for part in means]  # a user's rule may have returned its own states
 
-    def was_finite(self) -> Tensor:
-        """Returns whether the step's gradients were finite in all parts. All processes must call it after the last message."""
+    def end_step(self) -> tuple[Tensor, None]:
+        """Compares the flags of all parts, so all processes must call it."""
         true = torch.ones((), dtype=torch.bool, device=self._device)
         flags = {local_rank: torch.stack([true, *by_message.values()]).all() for local_rank, by_message in self._finite.items()}
-        return self._group_lanes.all_true(flags) if self._group_lanes.inside else flags[0]
+        return self._group_lanes.all_true(flags) if self._group_lanes.inside else flags[0], None
 
-    def commit(self, header: Header, attendance: Attendance) -> None:
-        """Ends a finite step. The arguments are not needed, because groups are fixed, and nobody is left out."""
+    def commit_step(self) -> None:
         for mean in self.means.values():
             mean.advance()
 
@@ -256,11 +242,14 @@ class GroupedMean:
                 mean.memory.now[kind].copy_(peers[0][kind])
             mean.adopt(peers)
 
-    def take_whole(self, states: Mapping[str, Tensor]) -> None:
-        """Resumes with other stacks: gives each local rank its part of the ``states [1, numel]`` from :func:`whole_states`."""
-        self.take_states({kind: _by_name(self._layout, whole) for kind, whole in states.items()})
+    def has_the_stacks_of(self, plan: MessagePlan) -> bool:
+        return plan.stacks == self.plan.stacks
 
-    def take_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
+    def load_whole(self, states: Mapping[str, Tensor]) -> None:
+        """Resumes with other stacks: gives each local rank its part of the ``states [1, numel]`` from :func:`whole_states`."""
+        self.load_states({kind: _by_name(self._layout, whole) for kind, whole in states.items()})
+
+    def load_states(self, states: Mapping[str, Mapping[str, Tensor]]) -> None:
         """Gives each local rank its part of ``states [1, entries]``, by kind and by parameter. Server errors are left out."""
         for kind in states.keys() & self._first.memory.now.keys() - {SERVER_ERROR}:
             vectors = states[kind]
@@ -289,7 +278,7 @@ class GroupedMean:
             states[SERVER_ERROR] = self._first.server_errors.spread()
         return {kind: self._by_parameter(state) for kind, state in states.items()}
 
-    def take_server_errors(self, errors: Mapping[str, Tensor]) -> None:
+    def load_server_errors(self, errors: Mapping[str, Tensor]) -> None:
         """Restores the servers' errors of :meth:`states_by_parameter`, after the other states. The stacks may have changed."""
         spread = torch.zeros(1, self.plan.part_layout.d, dtype=self._first.dtype, device="cpu")
         for stack, part in zip(self.plan.stacks, self.plan.part_layout.params, strict=True):

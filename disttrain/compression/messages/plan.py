@@ -1,17 +1,24 @@
-"""Divides a model's gradients into a few messages of tiles, once in a run.
+"""Lays out the gradients of a whole model, or of shards, in a few messages of tiles, once in a run.
+
+A *tile* is a small block of a matrix, such as 128 rows by 256 columns, with a scale for each of its rows and columns. All tiles
+of a stack have one shape, so the cost of compressing does not depend on the shapes of the parameters. Biases and norms are too
+small for scales. They travel in 16 bits with the last message, and so do the few entries at a matrix's end that fill no row of a
+tile.
+
+:func:`tiled_messages` is the plan. :class:`Tiling` gives it one row, a model's gradients, and `shards.py` a row for each host.
 
 The plan follows from the parameters' shapes and the numbers of processes alone, so neither DDP's buckets nor the device can
 change a result. Saved states are laid out by it: a change to it, or to `tile_shapes.py`, changes the format of checkpoints.
-
-Biases and norms are too small for scales. They travel in 16 bits with the last message, and so do the few entries at a matrix's
-end that fill no row of a tile.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from itertools import zip_longest
+from typing import NamedTuple
 
 from disttrain.compression.base import ceil_div
-from disttrain.compression.messages.stacks import Segment, Stack, TileStack
-from disttrain.compression.messages.tile_shapes import MatrixSize, tile_shape_for
+from disttrain.compression.messages.stacks import ROW, Segment, Stack, TileStack
+from disttrain.compression.messages.tile_shapes import MatrixSize, TileShape, tile_shape_for
 from disttrain.compression.row_column.geometry import ROW_OF_A_VECTOR, TILE_HEIGHTS, TILE_WIDTHS, columns_for
 from disttrain.compression.row_column.scattered import MOST_TENSORS, ROW_BITS
 from disttrain.core.parameters import Layout, ParameterSlice
@@ -36,6 +43,34 @@ MOST_ENTRIES = 2**25
 """The limits for one process's part of a message. Compressing needs some 30 bytes of temporary memory for each of its entries."""
 MOST_ENTRIES_OF_SHARDS = 2**24
 """FSDP's own messages may have to wait for one of ours, so a sharded process sends smaller ones."""
+
+
+NO_ENTRIES = Segment(ROW, 0, 0)
+"""Fills the place of a row that has nothing for a stack which other rows need."""
+StackOfEachRow = tuple[Stack, ...]
+
+
+class TiledMatrix(NamedTuple):
+    """Consecutive entries of a matrix with so many ``columns``. They begin at its first column."""
+
+    segment: Segment
+    columns: int
+
+    @property
+    def size(self) -> MatrixSize:
+        return MatrixSize(self.segment.numel, self.columns)
+
+    def cut_for(self, tile: TileShape) -> tuple[Segment, Segment]:
+        """Returns the entries that fill whole rows of tiles, and the few after them."""
+        border = self.segment.stop - self.segment.numel % tile.width
+        return self.segment._replace(stop=border), self.segment._replace(start=border)
+
+
+class GradientRow(NamedTuple):
+    """The gradients that one process sends: to all others for a whole model, or to one host in a full shard."""
+
+    matrices: tuple[TiledMatrix, ...]
+    small: tuple[Segment, ...]
 
 
 class MessagePlan:
@@ -72,24 +107,61 @@ class Tiling(MessagePlan):
     """
 
     def __init__(self, layout: Layout, whole: Layout, num_parts: int, num_servers: int, bits: int) -> None:
-        num_slices = num_parts * num_servers
         columns = {param.name: columns_of(param.shape) for param in whole.params}
-        matrices = [param for param in layout.params if param.numel and columns[param.name]]
-        small = [Segment(param, 0, param.numel) for param in layout.params if not columns[param.name]]
-        size = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
-        messages: list[list[Stack]] = []
-        for segments in divided(matrices, columns, message_sizes(sum(param.numel for param in matrices), size), size):
-            stack, ends = _in_tiles(segments, columns, num_slices, bits)
-            small += ends
-            if stack.segments:
-                messages.append([stack])
-        small = [segment for segment in small if segment.numel]
-        if small:
-            multiple = num_slices * (1 if num_parts == 1 else ALIGNED_ENTRIES)
-            entries = ceil_div(sum(segment.numel for segment in small), multiple) * multiple
-            last = messages.pop() if messages else []
-            messages.append([*last, Stack(tuple(small), (entries,))])
+        segments = [Segment(param, 0, param.numel) for param in layout.params if param.numel]
+        row = GradientRow(
+            matrices=tuple(TiledMatrix(each, columns[each.param.name]) for each in segments if columns[each.param.name]),
+            small=tuple(each for each in segments if not columns[each.param.name]),
+        )
+        most = message_entries(layout.numel, num_parts, num_servers, is_sharded=layout.numel < whole.numel)
+        planned = tiled_messages([row], message_sizes, most, bits, num_parts, num_servers)
+        messages = [[stack for (stack,) in message] for message in planned]
         super().__init__([stack for message in messages for stack in message], messages, num_parts)
+
+
+def tiled_messages(
+    rows: Sequence[GradientRow],
+    sizes_for: Callable[[int, int], list[int]],
+    most: int,
+    bits: int,
+    num_parts: int = 1,
+    num_servers: int = 1,
+    earlier: Sequence[list[StackOfEachRow]] = (),
+) -> list[list[StackOfEachRow]]:
+    """Returns the stacks of each message. They have the same shapes in all ``rows``, so that one collective carries them.
+
+    Args:
+        sizes_for: returns the wanted entries of each message, given all entries of a row's matrices, and ``most``.
+        most: the entries that no message of a row exceeds.
+        num_parts: as for :class:`Tiling`, and so is ``num_servers``.
+        earlier: messages that are laid out already. They come first.
+    """
+    num_slices = num_parts * num_servers
+    messages = [list(message) for message in earlier]
+    small = [list(row.small) for row in rows]
+    for by_row in zip_longest(*(_divided(row.matrices, sizes_for, most) for row in rows), fillvalue=()):
+        tile = tile_shape_for([matrix.size for matrices in by_row for matrix in matrices], num_slices)
+        count = max(tile.count_for([matrix.size for matrix in matrices], num_slices) for matrices in by_row)
+        for segments, matrices in zip(small, by_row, strict=True):
+            segments += [end for matrix in matrices if (end := matrix.cut_for(tile)[1]).numel]
+        if count:
+            messages.append([tuple(tile_stack(matrices, tile, count, bits) for matrices in by_row)])
+    multiple = num_slices * (1 if num_parts == 1 else ALIGNED_ENTRIES)
+    entries = ceil_div(max(sum(segment.numel for segment in segments) for segments in small), multiple) * multiple
+    if entries:
+        flat = cache(lambda segments: Stack(segments or (NO_ENTRIES,), (entries,)))  # rows with equal ones are read together
+        last = messages.pop() if messages else []
+        messages.append([*last, tuple(flat(tuple(segments)) for segments in small)])
+    return messages
+
+
+def tile_stack(matrices: Sequence[TiledMatrix], tile: TileShape, count: int, bits: int) -> Stack:
+    """Returns ``count`` tiles with some matrices, but without their ends that are shorter than a tile's row."""
+    tiled = [TiledMatrix(segment, matrix.columns) for matrix in matrices if (segment := matrix.cut_for(tile)[0]).numel]
+    if not tiled:
+        return Stack((NO_ENTRIES,), (count, *tile))
+    segments, columns = zip(*tiled, strict=True)
+    return TileStack(segments, (count, *tile), columns, bits)
 
 
 def message_entries(numel: int, num_parts: int, num_servers: int, is_sharded: bool) -> int:
@@ -115,25 +187,22 @@ def message_sizes(entries: int, most: int) -> list[int]:
     return [first] + [FIRST_DIVISOR * first] * num_later
 
 
-def divided(
-    params: Sequence[ParameterSlice], columns: Mapping[str, int], wanted: Sequence[int], most: int
-) -> Iterator[list[Segment]]:
-    """Yields the segments of messages with about the ``wanted`` sizes, none of which is above ``most``.
-
-    It begins with the last parameter, as backward does, and cuts matrices between row blocks.
-    """
-    sizes = iter(wanted)
-    message: list[Segment] = []
+def _divided(
+    matrices: Sequence[TiledMatrix], sizes_for: Callable[[int, int], list[int]], most: int
+) -> Iterator[list[TiledMatrix]]:
+    """Yields the matrices of each message. It begins with the last one, as backward does, and cuts them between row blocks."""
+    if not matrices:
+        return
+    sizes = iter(sizes_for(sum(matrix.segment.numel for matrix in matrices), most))
+    message: list[TiledMatrix] = []
     room = next(sizes)
-    for param in reversed(params):
-        step = _cutting_step(columns[param.name], min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
-        start = 0
-        while start < param.numel:
-            left = param.numel - start
+    for (param, start, stop), columns in reversed(matrices):
+        step = _cutting_step(columns, min(most // FIRST_DIVISOR, MOST_IN_A_SEGMENT))
+        while start < stop:
             fitting = min(room, MOST_IN_A_SEGMENT)
-            taken = left if left <= fitting else fitting // step * step
+            taken = stop - start if stop - start <= fitting else fitting // step * step
             if taken:
-                message.append(Segment(param, start, start + taken))
+                message.append(TiledMatrix(Segment(param, start, start + taken), columns))
                 start += taken
                 room -= taken
             else:
@@ -149,20 +218,3 @@ def _cutting_step(columns: int, most: int) -> int:
     """Returns the distance of the offsets at which a matrix may be cut: if possible, after the rows of the highest tiles."""
     sizes = (rows * columns for rows in (*reversed(TILE_HEIGHTS), 1))
     return next((size for size in sizes if size <= most), most)
-
-
-def _in_tiles(
-    segments: Sequence[Segment], columns: Mapping[str, int], num_slices: int, bits: int
-) -> tuple[TileStack, list[Segment]]:
-    """Returns the tiles of some segments, and the segments' ends that are shorter than a tile's row."""
-    matrices = [MatrixSize(segment.numel, columns[segment.param.name]) for segment in segments]
-    tile = tile_shape_for(matrices, num_slices)
-    tiled = []
-    ends = []
-    for segment in segments:
-        border = segment.stop - segment.numel % tile.width
-        ends.append(segment._replace(start=border))
-        if border > segment.start:
-            tiled.append(segment._replace(stop=border))
-    shape = (tile.count_for(matrices, num_slices), *tile)
-    return TileStack(tuple(tiled), shape, tuple(columns[segment.param.name] for segment in tiled), bits), ends

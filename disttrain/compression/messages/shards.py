@@ -1,35 +1,30 @@
-"""Divides the rows of a full shard into messages for a compressor.
+"""Describes the rows of a full shard to `plan.py`, which lays out their messages.
 
 The library's buffer has a row for each process, with that process's shards of some parameters, one after another. Under FSDP2,
-all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows differ. The messages of all rows have equal shapes
-all the same, so that one collective carries them, and one call compresses them. In a message, each ``Stack`` fuses many shards
-into one tensor for the compressor.
+all rows have the same shapes. DeepSpeed cuts flattened parameters, so its rows differ.
 
 A shard may have only a few rows of its matrix. Unlike columns would then share a tile's scales, and Adam would magnify the error
 of the small ones. So each shard gets tiles of its own height, if all rows have it and whole tiles fill its width. That costs a
-byte for each column of a shard. Other shards share one shape of tiles.
+byte for each column of a shard. Other shards share one shape of tiles, as a whole model's matrices do.
 
-The plan follows from the shapes alone. Saved error feedback is laid out by it, so a change to it changes the format of
-checkpoints.
+Saved error feedback is laid out by these messages, so a change to them changes the format of checkpoints.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache
-from itertools import pairwise, zip_longest
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from math import gcd
 from typing import NamedTuple
 
 import torch
 
 from disttrain.compression.base import Cast, Compressor, Identity, ceil_div
-from disttrain.compression.messages.plan import columns_of, divided
-from disttrain.compression.messages.stacks import ROW, Segment, Stack, StackPerHost, TileStack
-from disttrain.compression.messages.tile_shapes import MatrixSize, TileShape, tile_shape_for
+from disttrain.compression.messages.plan import GradientRow, TiledMatrix, columns_of, tile_stack, tiled_messages
+from disttrain.compression.messages.stacks import ROW, Segment, Stack, StackPerHost
+from disttrain.compression.messages.tile_shapes import TileShape
 from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.compression.row_column.geometry import TILE_HEIGHTS, TILE_WIDTHS
 from disttrain.compression.row_column.scattered import MOST_TENSORS
 from disttrain.core.batching import in_batches
-from disttrain.core.parameters import ParameterSlice
 from disttrain.worlds.parts import as_matrix
 
 MOST_ENTRIES = 2**25
@@ -104,39 +99,34 @@ def _by_parameter(rows: Sequence[ShardRanges], most: int, joins: bool) -> Iterat
             yield Stack((Segment(ROW, start, start + numel),), shape)
 
 
-class _Matrix(NamedTuple):
-    """Consecutive entries that one process has of a matrix. They begin at the matrix's first column."""
-
-    start: int
-    size: MatrixSize
-
-
 def _in_tiles(rows: Sequence[ShardRanges], most: int, bits: int, fits_shards: bool) -> list[Message]:
-    """Puts the matrices into tiles. What is too small for those travels with the last message, in 16 bits."""
     distinct = list(dict.fromkeys(rows))
     tiles = _own_tiles(distinct) if fits_shards else {}
     fitted = [(each, tiles[each.offset]) for each in rows[0] if each.offset in tiles and each.numel]
-    messages = [[StackPerHost((stack,) * len(rows)) for stack in stacks] for stacks in _in_own_tiles(fitted, most, bits)]
+    in_own_tiles = [[(stack,) * len(distinct) for stack in stacks] for stacks in _in_own_tiles(fitted, most, bits)]
     last_rows = [Segment(ROW, each.offset + each.tiled_entries, each.offset + each.numel) for each, _ in fitted]
-    others = {row: tuple(each for each in row if each.offset not in tiles) for row in distinct}
-    by_message = {row: _matrices_by_message(others[row], most) for row in distinct}
-    small = {row: _small_segments(others[row]) + [each for each in last_rows if each.numel] for row in distinct}
-    for of_each_row in zip_longest(*by_message.values(), fillvalue=()):
-        tile = tile_shape_for([matrix.size for matrices in of_each_row for matrix in matrices], num_slices=1)
-        count = max(tile.count_for([matrix.size for matrix in matrices], 1) for matrices in of_each_row)
-        stacks = {}
-        for row, matrices in zip(distinct, of_each_row, strict=True):
-            stacks[row], ends = _tile_stack(matrices, tile, count, bits)
-            small[row] += ends
-        if count:
-            messages.append([StackPerHost(tuple(stacks[row] for row in rows))])
-    entries = max(sum(segment.numel for segment in segments) for segments in small.values())
-    if entries:
-        shared = cache(lambda segments: Stack(segments or (Segment(ROW, 0, 0),), (entries,)))  # so that equal ones are alike
-        flat = {row: shared(tuple(segments)) for row, segments in small.items()}
-        last = messages.pop() if messages else []
-        messages.append([*last, StackPerHost(tuple(flat[row] for row in rows))])
-    return messages
+    others = [_gradient_row([each for each in row if each.offset not in tiles], last_rows) for row in distinct]
+    messages = tiled_messages(others, _equal_sizes, most, bits, earlier=in_own_tiles)
+    indices = [distinct.index(row) for row in rows]
+    return [[StackPerHost(tuple(stacks[index] for index in indices)) for stacks in message] for message in messages]
+
+
+def _gradient_row(shards: Sequence[ShardRange], further_small: Sequence[Segment]) -> GradientRow:
+    """Counts the entries before a matrix's first whole row as small."""
+    matrices = []
+    small = []
+    for shard in shards:
+        columns = columns_of(shard.shape)
+        border = shard.offset + (shard.head if columns else shard.numel)
+        small.append(Segment(ROW, shard.offset, border))
+        if border < shard.offset + shard.numel:
+            matrices.append(TiledMatrix(Segment(ROW, border, shard.offset + shard.numel), columns))
+    return GradientRow(tuple(matrices), tuple(each for each in (*small, *further_small) if each.numel))
+
+
+def _equal_sizes(entries: int, most: int) -> list[int]:
+    count = ceil_div(entries, most)
+    return [ceil_div(entries, count)] * count
 
 
 def _own_tiles(rows: Sequence[ShardRanges]) -> dict[int, TileShape]:
@@ -164,74 +154,37 @@ def _height_for(num_rows: int) -> int:
 
 def _in_own_tiles(shards: Sequence[tuple[ShardRange, TileShape]], most: int, bits: int) -> Iterator[list[Stack]]:
     """Yields each message's stacks, one for each shape of tiles."""
-    message: dict[TileShape, list[_Matrix]] = {}
+    message: dict[TileShape, list[TiledMatrix]] = {}
     room = most
-    for tile, (start, (entries, columns)) in sorted(_whole_tiles(shards)):
+    for tile, start, entries, columns in sorted(_whole_tiles(shards)):
         row_block = tile.height * columns
         while entries:
             if message and (room < row_block or len(message.get(tile, ())) == MOST_TENSORS):
-                yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+                yield _full_stacks(message, bits)
                 message = {}
                 room = most
             taken = min(entries, max(1, room // row_block) * row_block)
-            message.setdefault(tile, []).append(_Matrix(start, MatrixSize(taken, columns)))
+            message.setdefault(tile, []).append(TiledMatrix(Segment(ROW, start, start + taken), columns))
             start += taken
             entries -= taken
             room -= taken
     if message:
-        yield [_full_stack(matrices, each, bits) for each, matrices in message.items()]
+        yield _full_stacks(message, bits)
 
 
-def _whole_tiles(shards: Sequence[tuple[ShardRange, TileShape]]) -> Iterator[tuple[TileShape, _Matrix]]:
-    """Yields matrices that fill their tiles. The rows that a shard's tiles leave over get lower ones."""
+def _whole_tiles(shards: Sequence[tuple[ShardRange, TileShape]]) -> Iterator[tuple[TileShape, int, int, int]]:
+    """Yields the tile, offset, entries and columns of matrices that fill their tiles. Rows that are left over get lower ones."""
     for shard, tile in shards:
         columns = columns_of(shard.shape)
         rest = shard.tiled_entries % (tile.height * columns)
         border = shard.tiled_entries - rest
-        yield tile, _Matrix(shard.offset, MatrixSize(border, columns))
+        yield tile, shard.offset, border, columns
         if rest:
-            yield tile._replace(height=rest // columns), _Matrix(shard.offset + border, MatrixSize(rest, columns))
+            yield tile._replace(height=rest // columns), shard.offset + border, rest, columns
 
 
-def _full_stack(matrices: Sequence[_Matrix], tile: TileShape, bits: int) -> Stack:
-    return _tile_stack(matrices, tile, tile.count_for([matrix.size for matrix in matrices], 1), bits)[0]
-
-
-def _small_segments(row: ShardRanges) -> list[Segment]:
-    sizes = [each.head if columns_of(each.shape) else each.numel for each in row]
-    return [Segment(ROW, each.offset, each.offset + size) for each, size in zip(row, sizes, strict=True) if size]
-
-
-def _matrices_by_message(row: ShardRanges, most: int) -> list[Sequence[_Matrix]]:
-    large = [each for each in row if columns_of(each.shape) and each.numel > each.head]
-    params = [ParameterSlice(str(each.offset), (each.numel - each.head,), each.offset + each.head) for each in large]
-    columns = {param.name: columns_of(each.shape) for param, each in zip(params, large, strict=True)}
-    entries = sum(param.numel for param in params)
-    if not entries:
-        return []
-    count = ceil_div(entries, most)
-    messages = divided(params, columns, [ceil_div(entries, count)] * count, most)
-    return [
-        [_Matrix(each.param.offset + each.start, MatrixSize(each.numel, columns[each.param.name])) for each in segments]
-        for segments in messages
-    ]
-
-
-def _tile_stack(matrices: Sequence[_Matrix], tile: TileShape, count: int, bits: int) -> tuple[Stack, list[Segment]]:
-    """Returns ``count`` tiles with some matrices, and the matrices' ends that are shorter than a tile's row."""
-    segments = []
-    columns = []
-    ends = []
-    for start, size in matrices:
-        border = start + size.entries - size.entries % tile.width
-        if border > start:
-            segments.append(Segment(ROW, start, border))
-            columns.append(size.columns)
-        if border < start + size.entries:
-            ends.append(Segment(ROW, border, start + size.entries))
-    if not segments:
-        return Stack((Segment(ROW, 0, 0),), (count, *tile)), ends
-    return TileStack(tuple(segments), (count, *tile), tuple(columns), bits), ends
+def _full_stacks(by_tile: Mapping[TileShape, Sequence[TiledMatrix]], bits: int) -> list[Stack]:
+    return [tile_stack(each, tile, tile.count_for([matrix.size for matrix in each], 1), bits) for tile, each in by_tile.items()]
 
 
 Planner = Callable[[tuple[ShardRanges, ...], Compressor, bool], list[Message]]

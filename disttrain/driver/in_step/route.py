@@ -14,12 +14,13 @@ from torch import Tensor
 
 from disttrain.core.complex_pairs import as_reals, complex_if, gradient_as_reals
 from disttrain.core.products import lengths
+from disttrain.core.tensors import overwrite
 from disttrain.driver.in_step.loops_clipping import LoopsClipping
 from disttrain.routes.base import Route, TrainingLoop
 from disttrain.routes.step_gradients import StepGradients
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.fragments import fragments_of
-from disttrain.strategies.roles import MayDelayGradients, delays_gradients, overwrite
+from disttrain.strategies.roles import MayDelayGradients, delays_gradients
 from disttrain.worlds.world import Lane
 
 OWN_GRADIENT = (

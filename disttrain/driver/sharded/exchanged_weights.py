@@ -362,7 +362,7 @@ class ExchangedWeights(ShardedWeights):
         if isinstance(self.strategy, HasStatesByParameter):
             errors = self._state.server_errors(saved)
             if errors:
-                self.strategy.take_server_errors(errors)
+                self.strategy.load_server_errors(errors)
 
     def small_state(self, with_local: bool = True) -> dict[str, Tensor]:
         states = self.strategy.shared

@@ -68,7 +68,7 @@ class StateOfShards:
         names = list(self._part.fsdp_modules)
         suffix = state_name("", names[0])
         kinds = [key.removesuffix(suffix) for key in parameter_states if key.endswith(suffix)]
-        self._strategy.take_states({kind: {name: parameter_states[state_name(kind, name)] for name in names} for kind in kinds})
+        self._strategy.load_states({kind: {name: parameter_states[state_name(kind, name)] for name in names} for kind in kinds})
 
     def server_errors(self, saved: SavedStates) -> dict[str, Tensor]:
         """Returns the ``saved`` server errors for this process's shards, by parameter. Those not saved are left out.
