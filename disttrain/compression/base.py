@@ -76,6 +76,8 @@ class Compressor(ComponentConfig):
     """Whether small entries beside large ones become zero. If not, an error that is fed back never comes to rest."""
     fuses_feedback: ClassVar[bool] = False
     """Whether the compressor has :meth:`encode_with_feedback_`."""
+    decodes_senders_together: ClassVar[bool] = False
+    """Whether a GPU decodes all senders' payloads at once for a mean, so that its launches do not grow with them."""
 
     def __str__(self) -> str:
         settings = ", ".join(f"{key}={value}" for key, value in self if key != "name")
@@ -152,9 +154,12 @@ class Compressor(ComponentConfig):
     ) -> Tensor:
         """Returns the mean ``[..., d]`` of equally weighted ``payloads [..., n, payload_bytes(d)]`` that :meth:`encode` has made.
 
-        The result is bitwise that of :meth:`add_decoded_mean_` on zeros. With ``in_any_order``, an override may add the senders
-        in another order, and so round differently. If ``out`` is given, it is overwritten and returned.
+        The result is bitwise that of :meth:`add_decoded_mean_` on zeros. With ``in_any_order``, the senders may be added
+        in another order, which rounds differently. If ``out`` is given, it is overwritten and returned.
         """
+        if in_any_order and self.decodes_senders_together and not is_on_cpu(payloads):
+            mean = self.decode(payloads, d).mean(-2, dtype=dtype)
+            return mean if out is None else out.copy_(mean)
         if out is None:
             mean = fresh_zeros(payloads[..., 0, :1].expand(*payloads.shape[:-2], d), dtype)  # the view only gives the shape
         else:
@@ -197,7 +202,7 @@ def all_finite(x: Tensor) -> Tensor:
 
 def nan_unless_finite(values: Tensor, payload: Tensor) -> Tensor:
     """Sets ``values [..., d]`` to NaN, in place, where the payload's status byte says that the input was not finite."""
-    factor = torch.where(is_finite(payload), 1.0, torch.nan)[..., None]
+    factor = torch.where(payload[..., :1] != 0, 1.0, torch.nan)
     return values.mul_(factor.to(values.dtype))  # leaves other bits alone; ten times as fast as masked_fill_
 
 
@@ -265,6 +270,7 @@ class _Floats(Compressor):
     """Sends every entry as a float. Payload: status byte, then d floats."""
 
     sent_dtype: ClassVar[torch.dtype] = torch.float32
+    decodes_senders_together: ClassVar[bool] = True
 
     def payload_bytes(self, d: int) -> int:
         return STATUS_BYTES + d * self.sent_dtype.itemsize
@@ -276,15 +282,6 @@ class _Floats(Compressor):
     def decode(self, payload: Tensor, d: int) -> Tensor:
         floats = from_bytes(payload[..., STATUS_BYTES:], self.sent_dtype)
         return nan_unless_finite(floats.to(torch.promote_types(self.sent_dtype, torch.float32)), payload)
-
-    def decode_mean(
-        self, payloads: Tensor, d: int, dtype: torch.dtype, in_any_order: bool = False, out: Tensor | None = None
-    ) -> Tensor:
-        """On a GPU, the launches do not grow with the senders if those may be added in any order."""
-        if not in_any_order or is_on_cpu(payloads):
-            return super().decode_mean(payloads, d, dtype, out=out)
-        mean = self.decode(payloads, d).mean(-2, dtype=dtype)
-        return mean if out is None else out.copy_(mean)
 
     def bound(self, d: int) -> Bound:
         """Relative errors are at most 2⁻⁸ for bf16 and 2⁻¹¹ for fp16, within its range; float32 counts as exact."""

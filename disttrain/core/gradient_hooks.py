@@ -8,21 +8,14 @@ from weakref import WeakMethod
 
 from torch import Tensor
 from torch.compiler import disable as uncompiled
-from torch.utils.hooks import unserializable_hook
-
-
-def before_each_gradient(parameters: Iterable[Tensor], method: Callable[[], None], undo: ExitStack) -> None:
-    """Calls the bound ``method`` before autograd adds to a gradient, until ``undo`` is closed."""
-    hook = unserializable_hook(partial(uncompiled(_call_without_arguments), WeakMethod(method)))  # type: ignore[no-untyped-call]
-    _register(Tensor.register_hook, parameters, hook, undo)
 
 
 def after_each_gradient(parameters: Iterable[Tensor], method: Callable[[Tensor], None], undo: ExitStack) -> None:
     """Calls the bound ``method`` with the parameter, until ``undo`` is closed."""
-    _register(Tensor.register_post_accumulate_grad_hook, parameters, partial(uncompiled(_call), WeakMethod(method)), undo)
+    register_on_each(Tensor.register_post_accumulate_grad_hook, parameters, partial(uncompiled(_call), WeakMethod(method)), undo)
 
 
-def _register(register: Callable[..., Any], parameters: Iterable[Tensor], hook: Any, undo: ExitStack) -> None:
+def register_on_each(register: Callable[..., Any], parameters: Iterable[Tensor], hook: Any, undo: ExitStack) -> None:
     """The ``hook`` must hold its method weakly, because Python's collector cannot see a cycle through a tensor's hooks."""
     for parameter in parameters:
         is_trained = parameter.requires_grad  # a loop may have frozen it for a while, and torch would then refuse the hook
@@ -35,9 +28,3 @@ def _call(method: "WeakMethod[Any]", parameter: Tensor) -> None:
     alive = method()
     if alive is not None:
         alive(parameter)
-
-
-def _call_without_arguments(method: "WeakMethod[Any]", _: Tensor) -> None:
-    alive = method()
-    if alive is not None:
-        alive()

@@ -45,7 +45,7 @@ class ParameterSlice:
     shape: tuple[int, ...]
     offset: int
 
-    @property
+    @cached_property
     def numel(self) -> int:
         return prod(self.shape)
 

@@ -5,7 +5,7 @@ in order, in the background queue of the strategy's communicator, its ``Lane``.
 """
 
 from collections.abc import Sequence
-from functools import update_wrapper
+from functools import partial, update_wrapper
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from torch import Tensor
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.tensors import overwrite
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import ReducesInPlace, reduce_in_place
+from disttrain.strategies.roles import ReducesInPlace
 from disttrain.worlds.world import InFlight, Lane
 
 MOST_JOBS = 64
@@ -79,22 +79,19 @@ class GradientJobs:
         collected = self._collected
         self._collected = []
         self._collected_entries = 0
-
         # Unlike a job's arguments, the gradients may be overwritten: the caller leaves them alone until the last job is done.
-        def job() -> Tensor:
-            self._reduce(collected, is_last)
-            return self._like.new_empty(1)  # a future of torch waits for a GPU only if it holds a tensor there
+        return self._lane.start(update_wrapper(partial(self._reduce, collected, is_last), self._reduce))
 
-        return self._lane.start(update_wrapper(job, self._reduce))  # the job gets that method's name
-
-    def _reduce(self, collected: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> None:
+    def _reduce(self, collected: Sequence[tuple[ParameterSlice | None, Tensor]], is_last: bool) -> Tensor:
         flattened = [(param, self._flatten(gradient)) for param, gradient in collected]
         if flattened and self._factor != 1:
             torch._foreach_mul_([flat for _, flat in flattened], self._factor)
         params = [param for param, _ in flattened if param is not None]
         known = [flat for param, flat in flattened if param is not None]
-        if params:
-            reduce_in_place(self._strategy, params, known)
+        if params and isinstance(self._strategy, ReducesInPlace):
+            self._strategy.reduce_in_place(params, known)
+        elif params:
+            overwrite(known, self._strategy.reduce(params, known))
         unknown = [flat for param, flat in flattened if param is None]
         if unknown:
             mean = self._lane.mean(torch.cat(unknown, dim=1))
@@ -102,6 +99,7 @@ class GradientJobs:
         if is_last:  # the strategy may have held back gradients of earlier jobs until now
             for gradient, flat in self._copies:
                 gradient.copy_(flat.view(gradient.shape))
+        return self._like.new_empty(1)  # a future of torch waits for a GPU only if it holds a tensor there
 
     def _flatten(self, gradient: Tensor) -> Tensor:
         """Returns a gradient as ``[1, entries]``. If that may be a copy, the last job writes it back."""

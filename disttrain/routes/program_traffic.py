@@ -26,6 +26,7 @@ from disttrain.worlds.process.rank_info import EMULATED_HOSTS
 from disttrain.worlds.process.rendezvous import first_rank_here
 from disttrain.worlds.shard_group import ShardGroup
 from disttrain.worlds.shards import COUNTED
+from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.traffic import (
     Traffic,
     all_gather_wire_bytes,
@@ -35,14 +36,14 @@ from disttrain.worlds.traffic import (
 )
 from disttrain.worlds.world import World
 
-COUNTS_ITSELF = ("disttrain.worlds.torch_world.", "disttrain.routes.ddp.inner.InnerDDP.broadcast")
+COUNTS_ITSELF = ("disttrain.routes.ddp.inner.InnerDDP.broadcast",)
 COUNTS_ITS_GROUPS = (
     "disttrain.routes.fsdp2.",
     "disttrain.routes.hybrid.",
     "disttrain.driver.sharded.",
     "disttrain.worlds.shards.",
 )
-"""The code that counts its own collectives: all of them, or those over the groups in ``COUNTED``."""
+"""The code beside ``TorchWorld`` that counts its own collectives: all of them, or those over the groups in ``COUNTED``."""
 LIBRARIES = ("torch.", "deepspeed.", "disttrain.", "contextlib.", "typing_extensions.", "warnings.")
 """The source of a collective is the line that has called one of these packages."""
 PASSES = ("_call_impl", "backward", "closure")
@@ -246,8 +247,13 @@ def _kernels() -> torch.library.Library:
 
 def _call_and_count(name: str, operator: Any, names: list[str], keys: Any, /, *args: Any, **kwargs: Any) -> Any:
     result = operator.redispatch(keys.remove(torch._C.DispatchKey.BackendSelect), *args, **kwargs)  # it checks the arguments
-    for counter in _counters[-1:]:
-        counter.count(name, dict(zip(names, args, strict=False)), sys._getframe(1))
+    caller = frame = sys._getframe(1)
+    while frame.f_globals.get("__name__") != TorchWorld.__module__:  # a world counts for itself, and sends most messages
+        if frame.f_back is None:
+            for counter in _counters[-1:]:
+                counter.count(name, dict(zip(names, args, strict=False)), caller)
+            break
+        frame = frame.f_back
     return result
 
 

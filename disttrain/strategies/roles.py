@@ -18,7 +18,6 @@ from torch import Tensor
 from disttrain.compression.feedback.compact_error import COMPACT_ERROR
 from disttrain.core.log import logger
 from disttrain.core.parameters import Layout, ParameterSlice
-from disttrain.core.tensors import overwrite
 from disttrain.strategies.backlog import Backlog
 from disttrain.strategies.base import Strategy
 from disttrain.worlds.world import InFlight, Lane, World
@@ -274,14 +273,6 @@ class ReducesInPlace(ABC):
 
     def before_the_first_job(self) -> None:  # noqa: B027
         """Runs under nccl before a pass's jobs. A read on the lane's stream does not yet wait for this pass's kernels."""
-
-
-def reduce_in_place(strategy: Strategy, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
-    """Lets any strategy overwrite gradients by their means, which are complete once all parameters of the step have come."""
-    if isinstance(strategy, ReducesInPlace):
-        strategy.reduce_in_place(params, gradients)
-    else:
-        overwrite(gradients, strategy.reduce(params, gradients))
 
 
 class Shards(NamedTuple):

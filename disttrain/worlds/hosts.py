@@ -58,11 +58,9 @@ class Hosts(NamedTuple):
     @property
     def crowding(self) -> float:
         """The bytes that leave this host for each byte that a worker sends, if all workers send equally to all others."""
-        if not self.are_several:
-            return 0.0
-        size = len(self.numbers)
-        workers_elsewhere = size - self.workers_here
-        return self.workers_here * workers_elsewhere / (size - 1)
+        here = self.numbers.count(self.own)
+        elsewhere = len(self.numbers) - here
+        return here * elsewhere / (len(self.numbers) - 1) if elsewhere else 0.0
 
     def leaving(self, messages: Iterable[tuple[int, int]]) -> float:
         """Counts the ``messages``, each a sender and a receiver, that go from this host to another, times ``copies``."""

@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 
-from disttrain.core.wrapping import replaced
 from disttrain.worlds.lane_rules import check_lent, checked_result, tensors_in
 from disttrain.worlds.side_stream import SideStream
 from disttrain.worlds.traffic import (
@@ -190,7 +189,7 @@ class InFlight:
         recorded = arguments if self._held is None else ()
         on_stream = nullcontext() if self._stream is None else self._stream.running(self._lent_at, tensors_in(recorded))
         try:
-            with _without_the_loops_modes(), on_stream, replaced(_RUNNING, "a_job", True), timed or nullcontext():
+            with _as_a_job(), on_stream, timed or nullcontext():
                 result = checked_result(job, name_of(self.job)) if self._debug else job()
                 ready = None if self._stream is None else self._stream.mark()
             self.seconds = time.perf_counter() - start  # before anybody can take the result
@@ -205,12 +204,14 @@ class InFlight:
 
 
 @contextmanager
-def _without_the_loops_modes() -> Iterator[None]:
+def _as_a_job() -> Iterator[None]:
     """Turns off gradients and autocast. A job must compute alike in a lane's thread and in the middle of a forward pass."""
     with torch.no_grad(), ExitStack() as modes:
         for device_type in ("cpu", "cuda"):
             if torch.is_autocast_enabled(device_type):
                 modes.enter_context(torch.autocast(device_type, enabled=False))
+        modes.callback(setattr, _RUNNING, "a_job", _RUNNING.a_job)
+        _RUNNING.a_job = True
         yield
 
 
@@ -240,18 +241,16 @@ class JobQueue:
         self._jobs.put(None)
 
     def _work(self) -> None:
-        while self._run_next_job():
-            pass
-
-    def _run_next_job(self) -> bool:
-        """Returns whether the thread goes on."""
-        try:
-            job = self._jobs.get(timeout=IDLE_SECONDS)
-        except queue.Empty:
-            job = None
-        if job is None:
-            with self._lock:
-                self._has_a_thread = not self._jobs.empty()
-                return self._has_a_thread
-        job()
-        return True
+        while True:
+            try:
+                job = self._jobs.get(timeout=IDLE_SECONDS)
+            except queue.Empty:
+                job = None
+            if job is None:
+                with self._lock:
+                    if self._jobs.empty():
+                        self._has_a_thread = False
+                        return
+            else:
+                job()
+                del job  # which would keep its lane alive

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from functools import cached_property, partial, wraps
+from functools import cached_property, partial, update_wrapper
 from typing import Any
 
 import torch
@@ -285,9 +285,8 @@ class TorchWorld(World):
 
         def call() -> Tensor:
             self._check_order(name, x)
-            through_host = x.is_cuda and not self.has_nccl
-            send = partial(self._through_the_host, name, primitive) if through_host else primitive
-            return super(TorchWorld, self)._call(name, x, wire_bytes, send)
+            self._count_the_call(name, x, wire_bytes)
+            return self._through_the_host(name, primitive, x) if x.is_cuda and not self.has_nccl else primitive(x)
 
         call.__qualname__ = name  # for traces and messages
         return self._blocking(call)
@@ -415,15 +414,13 @@ class TorchLane(TorchWorld, Lane):
 
     def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
         """Runs a primitive in a job, and starts one if the caller is none. Only waiting for a job counts as exposed here."""
-
-        @wraps(call)
-        def send() -> Tensor:
-            with self.traffic.compression.message(self.device) as interval:
-                result = call()
-                interval[KIND] = result.numel()
-                return result
-
-        return send() if self.is_inside else self.run(send)
+        if not self.is_inside:
+            result: Tensor = self.run(update_wrapper(partial(self._blocking, call), call))
+            return result
+        with self.traffic.compression.message(self.device) as interval:
+            result = call()
+            interval[KIND] = result.numel()
+        return result
 
     def _job_name(self) -> str:
         return f" in {self._running}"

@@ -346,15 +346,15 @@ class World(ABC):
         return [json.loads(bytes(own.tolist())) for own in self.gather(row[None])[0]]
 
     def _call(self, name: str, x: Tensor, wire_bytes: int | None, primitive: Callable[[Tensor], Tensor]) -> Tensor:
-        """Returns ``primitive(x)``, and counts the call unless ``wire_bytes`` is None.
-
-        A process of a sharded worker counts for all of that worker's processes, which send alike.
-        """
-        if wire_bytes is not None:
-            self.traffic.add(
-                self.shard_group.size * row_bytes(x), self.shard_group.size * wire_bytes, self._host_bytes(name, x, wire_bytes)
-            )
+        """Returns ``primitive(x)``, and counts the call unless ``wire_bytes`` is None."""
+        self._count_the_call(name, x, wire_bytes)
         return primitive(x)
+
+    def _count_the_call(self, name: str, x: Tensor, wire_bytes: int | None) -> None:
+        """A process of a sharded worker counts for all of that worker's processes, which send alike."""
+        if wire_bytes is not None:
+            processes = self.shard_group.size
+            self.traffic.add(processes * row_bytes(x), processes * wire_bytes, self._host_bytes(name, x, wire_bytes))
 
     def _host_bytes(self, name: str, x: Tensor, wire_bytes: int) -> int:
         """Returns the bytes that leave this host in a primitive; 0 for exchanges with peers, whose methods count them."""

@@ -23,8 +23,12 @@ import disttrain
 
 PACKAGE = f"{Path(disttrain.__file__).parent}{os.sep}"
 LAYOUTS = ("ddp", "full_shard")
+WIDTH = 1536
+"""Three such layers fill several messages."""
 FIRST_STEPS = 6
 """Steps in which the program sets itself up, proves its route, and lays out DDP's buckets."""
+WATCHDOG = "worlds/process/waiting.py"
+"""Its thread wakes by the clock, and is no part of a step."""
 NO_CALLS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
 
@@ -57,7 +61,8 @@ class Tracer:
             if code.co_filename.startswith(PACKAGE) and code.co_name not in NO_CALLS:
                 chain.append(f"{code.co_filename.removeprefix(PACKAGE)}: {code.co_qualname}")
             frame = frame.f_back
-        self.chains[tuple(reversed(chain))] = None
+        if not (chain and chain[-1].startswith(WATCHDOG)):
+            self.chains[tuple(reversed(chain))] = None
 
 
 def train(layout: str, results: Path) -> None:
@@ -70,7 +75,7 @@ def train(layout: str, results: Path) -> None:
     tracer = Tracer()
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    model: nn.Module = nn.Sequential(*(nn.Sequential(nn.Linear(256, 256), nn.ReLU()) for _ in range(3)))
+    model: nn.Module = nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.ReLU()) for _ in range(3)))
     if layout == "ddp":
         model = nn.parallel.DistributedDataParallel(model)
     else:
@@ -82,7 +87,7 @@ def train(layout: str, results: Path) -> None:
             tracer.is_on = True
             sys.setprofile(tracer.note)
         optimizer.zero_grad()
-        model(torch.randn(8, 256)).square().mean().backward()
+        model(torch.randn(8, WIDTH)).square().mean().backward()
         optimizer.step()
     tracer.is_on = False
     sys.setprofile(None)
@@ -128,7 +133,7 @@ def main() -> None:
         path = path_of(layout, options.per_host)
         print(f"{layout}: {len(path.files)} files, {len(path.deepest)} calls deep")
         print("  files:", *path.files, sep="\n    ")
-        chains = path.chains if options.calls else [path.deepest[: depth + 1] for depth in range(len(path.deepest))]
+        chains = sorted(path.chains) if options.calls else [path.deepest[: depth + 1] for depth in range(len(path.deepest))]
         print("  calls:", *(f"{'  ' * len(chain)}{chain[-1]}" for chain in chains if chain), sep="\n  ")
 
 

@@ -137,9 +137,9 @@ def test_the_example_of_the_check_has_every_kind_of_block():
 @pytest.mark.parametrize("name", ["measure", "encode_", "decode_"])
 def test_kernels_that_fail_their_check_are_not_used(name, caplog, monkeypatch):
     right = getattr(kernels, name)
-    backends._checked.cache_clear()
-    assert backends.backend_for(torch.empty(1), format_of(torch.bfloat16)) is kernels
-    monkeypatch.setattr(backends, "_checked", backends._checked.__wrapped__)
+    backends.checked.cache_clear()
+    assert code.backend_for(torch.empty(1), format_of(torch.bfloat16)) is kernels
+    monkeypatch.setattr(code, "checked", backends.checked.__wrapped__)
     monkeypatch.setattr(kernels, name, lambda *arguments: right(*arguments[:-1], arguments[-1]._replace(exponent_shift=8)))
-    assert backends.backend_for(torch.empty(1), format_of(torch.bfloat16)) is in_torch
+    assert code.backend_for(torch.empty(1), format_of(torch.bfloat16)) is in_torch
     assert "weights are coded in plain torch on cpu, because the kernels failed their check" in caplog.text

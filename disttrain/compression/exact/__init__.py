@@ -2,5 +2,5 @@
 
 Begin with `layout.py`, which describes a message, and `code.py`, which has the three functions that callers use. `in_torch.py`
 computes on any device, `kernels.py` with C on a CPU, and `launches.py` with `triton_kernels.py` on a GPU. All give equal bytes.
-`backends.py` chooses among them, and checks its choice.
+`code.py` chooses among them, and `backends.py` checks that choice.
 """

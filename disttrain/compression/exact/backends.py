@@ -1,4 +1,4 @@
-"""Chooses the back end for a device. Kernels are used only after they have given the bytes of plain torch on that device."""
+"""Checks a back end's kernels at their first use. They are used only after they have given the bytes of plain torch."""
 
 import os
 from functools import cache
@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from disttrain.compression.exact import in_torch, launches
-from disttrain.compression.exact.layout import BLOCK, INTEGERS, EntryFormat
+from disttrain.compression.exact.layout import BLOCK, INTEGERS, EntryFormat, blank_message
 from disttrain.compression.row_column.on_gpu import SWITCH, summary_of
 from disttrain.compression.row_column.start_check import KernelMismatch
 from disttrain.core.log import logger
@@ -20,14 +20,14 @@ CHANGING_SHARES = (0.004, 0.04, 0.2, 0.0, 0.9)
 
 
 @cache
-def _without_kernels(reason: str) -> ModuleType:
+def without_kernels(reason: str) -> ModuleType:
     if os.environ.get("LOCAL_RANK", "0") == "0":
         logger.info(f"note: weights are coded in plain torch, which is much slower than the fused kernels: {reason}")
     return in_torch
 
 
 @cache
-def _checked(backend: ModuleType, device: torch.device, form: EntryFormat) -> ModuleType:
+def checked(backend: ModuleType, device: torch.device, form: EntryFormat) -> ModuleType:
     try:
         with compiling.during():
             check_kernels(backend, device, form)
@@ -55,11 +55,6 @@ def check_kernels(backend: ModuleType, device: torch.device, form: EntryFormat) 
     errors = backend.decode_(rows, message.repeat(3), [len(message), 0, len(message), len(message)], form)
     _require_equal(rows[:3], torch.stack([new, old, new]), "a decoded vector")
     _require_equal(errors != 0, torch.tensor([False, False, False, True], device="cpu"), "a checksum's verdict")
-
-
-def blank_message(table: Tensor, size: int) -> Tensor:
-    """Returns what a back end's ``encode_`` takes."""
-    return pad(table, (1, size - 1 - len(table)))
 
 
 def _example(form: EntryFormat) -> tuple[Tensor, Tensor]:

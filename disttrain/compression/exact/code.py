@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.exact import in_torch, kernels, launches
-from disttrain.compression.exact.backends import _checked, _without_kernels, blank_message
-from disttrain.compression.exact.layout import INTEGERS, EntryFormat, format_of, num_blocks
+from disttrain.compression.exact.backends import checked, without_kernels
+from disttrain.compression.exact.layout import INTEGERS, EntryFormat, blank_message, format_of, num_blocks
 from disttrain.compression.row_column.on_gpu import why_unavailable
 from disttrain.core.tensors import is_on_cpu
 
@@ -84,8 +84,8 @@ def _entries_of_both(old: Tensor, new: Tensor) -> tuple[Tensor, Tensor]:
 def backend_for(like: Tensor, form: EntryFormat) -> ModuleType:
     """The first call for a device and a format compiles and checks the kernels, and waits for a GPU."""
     if is_on_cpu(like):
-        return in_torch if kernels.library() is None else _checked(kernels, like.device, form)
+        return in_torch if kernels.library() is None else checked(kernels, like.device, form)
     if like.device.type != "cuda":  # AMD's GPUs have this name too
         return in_torch
     reason = why_unavailable()
-    return _checked(launches, like.device, form) if reason is None else _without_kernels(reason)
+    return checked(launches, like.device, form) if reason is None else without_kernels(reason)

@@ -24,6 +24,8 @@ Each field has all entries side by side, and their widths follow from earlier fi
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
+from torch.nn.functional import pad
 
 from disttrain.compression.base import ceil_div
 
@@ -62,3 +64,8 @@ def format_of(dtype: torch.dtype) -> EntryFormat:
 
 def num_blocks(entries: int) -> int:
     return ceil_div(entries, BLOCK)
+
+
+def blank_message(table: Tensor, size: int) -> Tensor:
+    """Returns what a back end's ``encode_`` takes."""
+    return pad(table, (1, size - 1 - len(table)))

@@ -43,8 +43,9 @@ class GradientMean(ABC):
 
     options = StepOptions()
 
+    @abstractmethod
     def begin_step(self, options: StepOptions) -> None:
-        self.options = options
+        """Sets the ``options``."""
 
     @abstractmethod
     def reduce(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:
@@ -94,7 +95,7 @@ class MeanByParameter(CompressedMean, GradientMean):
         self._finite_flags: list[Tensor] = []  # for each call of this step
 
     def begin_step(self, options: StepOptions) -> None:
-        super().begin_step(options)
+        self.options = options
         self._finite_flags = []
 
     def reduce(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:

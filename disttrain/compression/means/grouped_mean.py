@@ -167,7 +167,7 @@ class GroupedMean(GradientMean):
         on_gpu.prepare(x.device, geometries, x.dtype, rule.local if rule.recurrence is not None else ())
 
     def begin_step(self, options: StepOptions) -> None:
-        super().begin_step(options)
+        self.options = options
         self._pipeline = self._in_place if self._in_place is not None and options.is_compressed else self._by_parts
 
     def reduce(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:

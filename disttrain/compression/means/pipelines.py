@@ -9,6 +9,9 @@ gradients a few at a time. As soon as all of a message's gradients are there, it
 
 A message's third stage waits until the next message has begun its second. So the link stays busy while a host works inside, and a
 GPU compresses one message while another is on the link. In shapes, L counts this process's workers: one, unless simulated.
+
+:class:`MeanInPlace` is the short cut for a process that keeps no state and sends all that it has, as under ``quantized`` in four
+bits. Its result is bitwise that of the general way.
 """
 
 from abc import ABC, abstractmethod
@@ -78,7 +81,7 @@ class MessagePipeline(ABC):
             for number in self._messages_of.get(param.name, ()):
                 self._missing[number] -= 1
                 if not self._missing[number]:
-                    self._send(number, self._gradients)
+                    self._finish_message(following=self._send(number, self._gradients))
         if not any(self._missing):
             self._finish_message()
             self._begin_a_step()
@@ -105,7 +108,7 @@ class MessagePipeline(ABC):
     def _exchange_incomplete(self, number: int, means: dict[str, Tensor], like: Tensor) -> None:
         """Exchanges a copy of a message, with zeros for the missing gradients, and updates those ``means`` that it covers."""
         copies = {param.name: self._copy_or_zeros(param, like) for param in self._params[number]}
-        self._send(number, copies, is_complete=False)
+        self._finish_message(following=self._send(number, copies, is_complete=False))
         self._finish_message()
         for stack in self._plan.messages[number]:
             for segment in stack.segments:
@@ -118,19 +121,17 @@ class MessagePipeline(ABC):
         gradient = self._gradients.get(param.name)
         return like.new_zeros(len(like), param.numel) if gradient is None else gradient.clone()
 
-    def _send(self, number: int, gradients: Gradients, is_complete: bool = True) -> None:
-        """Runs a message's first stage, starts its second, and only then finishes the message before it."""
+    def _send(self, number: int, gradients: Gradients, is_complete: bool = True) -> _SentMessage:
+        """Runs a message's first stage, and starts its second."""
         message = self._plan.messages[number]
-        jobs = self._start(message, gradients, is_complete)
-        self._finish_message()
-        self._in_flight = _SentMessage(message, gradients, jobs)
+        return _SentMessage(message, gradients, self._start(message, gradients, is_complete))
 
-    def _finish_message(self) -> None:
-        """Waits for the message in flight, and runs its third stage."""
-        if self._in_flight is None:
+    def _finish_message(self, following: _SentMessage | None = None) -> None:
+        """Waits for the message in flight, and runs its third stage. The ``following`` one is on the link meanwhile."""
+        in_flight, self._in_flight = self._in_flight, following
+        if in_flight is None:
             return
-        message, gradients, jobs = self._in_flight
-        self._in_flight = None
+        message, gradients, jobs = in_flight
         with ExitStack() as reading:  # entering waits for a job, and leaving frees the memory of its result
             results = {local_rank: reading.enter_context(job.borrowed()) for local_rank, job in jobs.items()}
             self._write(message, gradients, results)
@@ -179,7 +180,11 @@ class OnCopies(ByParts):
 
 
 class MeanInPlace(MessagePipeline):
-    """Sends the messages of a ``plan`` on a ``lane``. ``finite`` gets a flag for each stack's latest exchange."""
+    """Sends the messages of a ``plan`` on a ``lane``. ``finite`` gets a flag for each stack's latest exchange.
+
+    A message is encoded straight from the gradients, and the mean is decoded straight into them. With few workers, each gathers
+    all payloads. With more, each averages the payloads of one slice of the message, and all gather these means, compressed again.
+    """
 
     def __init__(
         self, lane: Lane, plan: MessagePlan, compressor: Compressor, has_two_phases: bool, finite: dict[str, Tensor]

@@ -130,6 +130,7 @@ class ProgramTrial(Guest):
         self._models[model.module] = model
         self._write()
 
+    @ending_with_the_message()
     def before_pass(self, model: nn.Module) -> None:
         refuse_graph_capture()
         if self._clock is None:

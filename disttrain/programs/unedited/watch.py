@@ -60,7 +60,10 @@ class Guest(ABC):
 
     @abstractmethod
     def before_pass(self, model: nn.Module) -> None:
-        """Runs before each forward pass with gradients of a model that has the strategy."""
+        """Runs before each forward pass with gradients of a model that has the strategy.
+
+        It must raise a UserError inside ``ending_with_the_message()``.
+        """
 
 
 class ModelWatch:
@@ -135,12 +138,12 @@ class ModelWatch:
     def _before_ddps_forward(self, ddp: DistributedDataParallel) -> None:
         if not is_a_training_pass():
             return
-        with ending_with_the_message():
-            if ddp in self._waiting and _is_trained(ddp):
-                self._waiting.discard(ddp)
+        if ddp in self._waiting and _is_trained(ddp):
+            self._waiting.discard(ddp)
+            with ending_with_the_message():
                 self._begin_ddp(ddp, self._own_hooks.pop(ddp, None))
-            if ddp in self._attached:
-                self._guest.before_pass(ddp)
+        if ddp in self._attached:
+            self._guest.before_pass(ddp)
 
     def _begin_ddp(self, ddp: DistributedDataParallel, hook: OwnHook | None) -> None:
         if not self.is_in_a_trainer:
@@ -174,11 +177,11 @@ class ModelWatch:
     def _before_sharded_forward(self, block: nn.Module, _: Any) -> None:
         if not is_a_training_pass() or self.is_in_a_trainer:
             return
-        with ending_with_the_message():
-            if block in self._waiting:
+        if block in self._waiting:
+            with ending_with_the_message():
                 self._begin_sharded(self._outermost_around(block))
-            if block in self._attached:
-                self._guest.before_pass(block)
+        if block in self._attached:
+            self._guest.before_pass(block)
 
     def _outermost_around(self, block: nn.Module) -> nn.Module:
         around = [each for each in self._waiting if each in self._sharded and block in fsdp_modules_of(each)]

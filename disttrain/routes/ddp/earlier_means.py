@@ -14,13 +14,18 @@ A driver knows that from the start.
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from weakref import WeakMethod
 
 import torch
 from torch import Tensor
+from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
+from torch.utils.hooks import unserializable_hook
 
 from disttrain.core.complex_pairs import gradient_as_reals
-from disttrain.core.gradient_hooks import before_each_gradient
+from disttrain.core.gradient_hooks import register_on_each
 from disttrain.routes.optimizer_steps import WaitingMeans
 from disttrain.worlds.world import CPU, World
 
@@ -59,7 +64,8 @@ class EarlierMeans:
         """Adds those of the ``parameters`` that are new."""
         new = [each for each in parameters if id(each) not in self._parameters]
         self._parameters |= {id(each): each for each in new}
-        before_each_gradient(new, self._before_a_gradient, self._undo)
+        hook = partial(uncompiled(_call_without_arguments), WeakMethod(self._before_a_gradient))
+        register_on_each(Tensor.register_hook, new, unserializable_hook(hook), self._undo)  # type: ignore[no-untyped-call]
 
     def _before_a_gradient(self) -> None:
         """Acts only once in a pass, before that has added to any gradient."""
@@ -122,13 +128,9 @@ class EarlierMeans:
 
     def take_out(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> "TakenOut":
         """Subtracts the copies from the ``gradients`` of these ``parameters``, which are about to be exchanged."""
-        copies = self._copies or {}
+        copies = self._copies if self._is_exchanging and self._copies else {}
         pairs = zip(parameters, gradients, strict=True)
         return TakenOut([(gradient, copies.pop(id(each))) for each, gradient in pairs if id(each) in copies])
-
-    @property
-    def has_any(self) -> bool:
-        return self._is_exchanging and bool(self._copies)
 
     def end_exchange(self) -> None:
         self._copies = None
@@ -185,3 +187,9 @@ def _zero_unless_(tensors: Sequence[Tensor | None], stay: Tensor) -> None:
     for tensor, goes in zip(tensors, stay.logical_not(), strict=True):
         if tensor is not None:
             tensor.masked_fill_(goes, 0)
+
+
+def _call_without_arguments(method: "WeakMethod[Any]", _: Tensor) -> None:
+    alive = method()
+    if alive is not None:
+        alive()

@@ -45,6 +45,7 @@ from disttrain.strategies.compressed import Compressed
 from disttrain.strategies.roles import DelegatesGradients, rounds_of
 from disttrain.worlds.torch_world import TorchWorld
 from disttrain.worlds.traffic import all_reduce_wire_bytes, timed_event
+from disttrain.worlds.world import Lane
 
 PASSES_TO_LASTING_BUCKETS = 4
 """DDP lays its buckets out anew after its first pass, and later with ``static_graph``."""
@@ -189,19 +190,35 @@ class DDPRoute(StrategyRoute):
         if self.strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
             refuse_graph_capture()
         self._count(bucket)
-        self._start_timing(bucket.is_last())
+        is_last = bucket.is_last()
+        on_gpu = self.world.device.type == "cuda"
+        self._last_called = time.perf_counter() if is_last and not on_gpu else None  # from then on, this worker only waits
+        self._idle_since = timed_event(self.world.device) if is_last and on_gpu else None
+        self._exposed = 0.0
+
+        buffer = bucket.buffer()
+        parameters = bucket.parameters()
         factor = self._own_factor()
         if factor is not None:
-            bucket.buffer().div_(factor)
-        self._begin_the_pass(bucket.parameters(), factor)
-        taken = self._earlier.take_out(bucket.parameters(), gradients_in(bucket)) if self._earlier.has_any else TakenOut()
-        self._weigh(bucket.buffer())
-        future = self._start(bucket).then(partial(self._on_arrival, factor, taken))
+            buffer.div_(factor)
+        if self.strategy.gradients is None:
+            self._weigh(buffer)
+            future = self._start_mean(bucket).then(partial(self._on_arrival, factor, TakenOut(), buffer))
+        else:
+            self._begin_the_pass(self.strategy.gradients, parameters, factor)
+            gradients = gradients_in(bucket)
+            taken = self._earlier.take_out(parameters, gradients)
+            self._weigh(buffer)
+            future = self._hand_over(parameters, gradients).then(partial(self._on_arrival, factor, taken, buffer))
+            if self._may_skip_the_last_bucket and not is_last and torch._C._current_graph_task_id() >= 0:
+                # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
+                Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
+
         if self._loop is not None and self._others is None:  # the first pass shows which parameters DDP knows
-            self._known += bucket.parameters()
-            if bucket.is_last():
+            self._known += parameters
+            if is_last:
                 self._others = ExtraParameters(self._loop.optimizer, self._known)
-        if bucket.is_last():
+        if is_last:
             self._after_last_bucket()
         return future
 
@@ -216,24 +233,14 @@ class DDPRoute(StrategyRoute):
         if bucket.is_last():
             self.exchanges += 1
 
-    def _begin_the_pass(self, parameters: Sequence[Tensor], factor: Tensor | None) -> None:
-        """Opens a pass on the strategy's lane, if it has one, and if these ``parameters`` are the pass's first."""
-        lane = self.strategy.gradients
-        if lane is None:
-            return
+    def _begin_the_pass(self, lane: Lane, parameters: Sequence[Tensor], factor: Tensor | None) -> None:
+        """Opens a pass on the strategy's ``lane``, if these ``parameters`` are the pass's first."""
         if self._pass is not None:
             if not self._pass.jobs.has_any([self._params.get(id(parameter)) for parameter in parameters]):
                 return
             self._earlier.end_exchange()  # a gradient comes twice, so an earlier pass has failed
         self._earlier.begin_exchange(self._averaging_world, factor, self._inner.is_in_join)
         self._pass = _OpenPass(GradientJobs(self.strategy, lane), _new_future(parameters[0].device))
-
-    def _start_timing(self, is_last_bucket: bool) -> None:
-        """Notes when the last bucket has come. From then on, this worker only waits."""
-        on_gpu = self.world.device.type == "cuda"
-        self._last_called = time.perf_counter() if is_last_bucket and not on_gpu else None
-        self._idle_since = timed_event(self.world.device) if is_last_bucket and on_gpu else None
-        self._exposed = 0.0
 
     def _after_last_bucket(self) -> None:
         """Ends the pass, after it has added the gradients that DDP does not know."""
@@ -262,13 +269,13 @@ class DDPRoute(StrategyRoute):
             self._idle_since = None
         return called
 
-    def _on_arrival(self, factor: Tensor | None, taken: TakenOut, future: torch.futures.Future[Tensor]) -> Tensor:
-        """Counts the exposed time so far, and returns a bucket's mean, with what was ``taken`` and this worker's ``factor``."""
+    def _on_arrival(self, factor: Tensor | None, taken: TakenOut, mean: Tensor, future: torch.futures.Future[Tensor]) -> Tensor:
+        """Counts the exposed time, and returns a bucket's ``mean``, with what was ``taken`` and this worker's ``factor``."""
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
             self.world.traffic.expose(waited - self._exposed)
             self._exposed = waited
-        mean = future.value()
+        future.value()  # raises what went wrong
         taken.put_back()
         if factor is None:
             return mean
@@ -292,17 +299,6 @@ class DDPRoute(StrategyRoute):
         weights = self.strategy.context.gradient_weights
         if weights is not None:
             gradients.mul_(float(weights))
-
-    def _start(self, bucket: Any) -> torch.futures.Future[Tensor]:
-        """Starts a bucket's exchange. The future's value is the bucket's buffer, which then holds the mean."""
-        buffer = bucket.buffer()
-        if self.strategy.gradients is None:
-            return self._start_mean(bucket)
-        done = self._hand_over(bucket.parameters(), gradients_in(bucket))
-        if self._may_skip_the_last_bucket and not bucket.is_last() and torch._C._current_graph_task_id() >= 0:
-            # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
-            Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
-        return done.then(partial(_buffer_after, buffer))
 
     @property
     def _may_skip_the_last_bucket(self) -> bool:
@@ -420,11 +416,6 @@ def _copy_outcome(done: torch.futures.Future[Tensor], last_job: torch.futures.Fu
         done.set_exception(error)  # type: ignore[arg-type]
     else:
         done.set_result(result)
-
-
-def _buffer_after(buffer: Tensor, done: torch.futures.Future[Tensor]) -> Tensor:
-    done.value()  # raises what went wrong
-    return buffer
 
 
 def gradients_in(bucket: dist.GradBucket) -> list[Tensor]:  # type: ignore[name-defined]

@@ -14,38 +14,9 @@ the inner functions that we use, and the versions and settings that are supporte
 DeepSpeed is imported only inside functions, which run once the program has imported it.
 """
 
-from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
-
-from disttrain.core.admission import admit
-from disttrain.core.dtensors import fsdp_modules_of
-from disttrain.core.errors import UserError, users_mistakes
-from disttrain.core.parameters import check_alike
-from disttrain.driver.optimizers.successors import inner_optimizer
-from disttrain.driver.stepping import followed
-from disttrain.integrations.divided_optimizer import check_the_setting
-from disttrain.integrations.request import Request
-from disttrain.integrations.unwrapping import (
-    SHARDED,
-    SHARDS,
-    Unwrapped,
-    _as_one,
-    _nested_optimizers,
-    _refuse_a_second_strategy,
-    _scaler_of,
-    innermost,
-    parameter_ids,
-    trains_with_deepspeed,
-    unwrap,
-)
-from disttrain.optim.several import SeveralOptimizers, members_of
-from disttrain.routes.ddp.inner import check_ddp, ignored_by
-from disttrain.routes.fsdp2.inner import check_fsdp
 
 ENGINE = "DeepSpeedEngine"
 """DeepSpeed may not be installed, so its class is known by name."""

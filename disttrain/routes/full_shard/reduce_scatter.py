@@ -84,8 +84,7 @@ class ReduceScatter:
     def _post_backward(self, original: Callable[..., None], /, *arguments: Any) -> None:
         """FSDP calls it for every group in every pass, also for one that the pass has not used."""
         fsdp_group = self._fsdp_group
-        with ending_with_the_message():
-            refuse_own_collectives(fsdp_group)
+        refuse_own_collectives(fsdp_group)
         self._discards.before_reducing(self)
         if self._deferred and fsdp_group.reduces and not self._defers(fsdp_group):
             self._give_zeros_to_the_deferred()
@@ -126,9 +125,8 @@ class ReduceScatter:
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False) -> None:
         exchange = self._exchange
         factor = factor_of(op, group.size())
-        with ending_with_the_message():
-            self._prove(input_tensor, group, op, factor)
-            self._check_the_later_division(input_tensor, op)
+        self._prove(input_tensor, group, op, factor)
+        self._check_the_later_division(input_tensor, op)
         defers = self._defers(self._fsdp_group)
         self._count(input_tensor, group, defers)
         present = set(self._present)
@@ -140,9 +138,10 @@ class ReduceScatter:
         exchange.reduce_scatter_(bucket, output_tensor, input_tensor.view(group.size(), -1), factor, self._present, defers)
         self._deferred = self._deferred | present if defers else set()
         if defers:
+            self._discards.has_had_sums = True
             shards = [self._parameters[name].sharded for name in self._present]
             after_each_gradient(shards, self._after_a_partial_gradient, self._hooks)
-        else:
+        elif self._discards.has_had_sums:
             self._discards.partial.forget(each.sharded for each in self._parameters.values())
 
     def _check_the_later_division(self, buffer: Tensor, op: Any) -> None:
@@ -150,7 +149,8 @@ class ReduceScatter:
         is_divided_in_two_halves = buffer.dtype not in (torch.float32, torch.bfloat16)  # one before the sum, against overflows
         division = (self._fsdp_group.divide_factor, is_divided_in_two_halves) if op == dist.ReduceOp.SUM else None
         if self._deferred and division != self._later_division:
-            raise UserError(DIVIDES_DIFFERENTLY)
+            with ending_with_the_message():
+                raise UserError(DIVIDES_DIFFERENTLY)
         self._later_division = division
 
     def _prove(self, buffer: Tensor, group: Any, op: Any, factor: float) -> None:
@@ -175,7 +175,12 @@ class Discards:
     """Applies what the loop has discarded since the last pass to the sums that wait in a model's ``scatters``.
 
     It looks at all of them at once, because a single FSDP group may have only empty shards in this process.
+
+    Attributes:
+        has_had_sums: whether any have waited so far. Until then, there is nothing to look at.
     """
+
+    has_had_sums = False
 
     def __init__(self) -> None:
         self.scatters: list[ReduceScatter] = []
@@ -188,8 +193,9 @@ class Discards:
     def before_reducing(self, scatter: ReduceScatter) -> None:
         """Looks once in a backward pass. That is a new one after a forward pass, or if an FSDP group comes again."""
         if self._reduced is None or scatter in self._reduced:
-            self._look()
-        assert self._reduced is not None
+            self._reduced = set()
+            if self.has_had_sums:
+                self._look()
         self._reduced.add(scatter)
 
     def lack_sums(self) -> bool:
@@ -197,7 +203,6 @@ class Discards:
 
     @torch.no_grad()
     def _look(self) -> None:
-        self._reduced = set()
         zeroed = self.partial.find_zeroed()
         for scatter in self.scatters:
             scatter.drop_the_discarded(zeroed)
@@ -229,4 +234,5 @@ def refuse_own_collectives(fsdp_group: FSDPGroup) -> None:
     for name, collective in (("all-gather", fsdp_group.all_gather), ("reduce-scatter", fsdp_group.reduce_scatter)):
         if not is_replaceable(collective):
             kind = type(collective).__name__
-            raise UserError(OWN_COLLECTIVE.format(collective=name, kind=kind, setter=name.replace("-", "_")))
+            with ending_with_the_message():
+                raise UserError(OWN_COLLECTIVE.format(collective=name, kind=kind, setter=name.replace("-", "_")))

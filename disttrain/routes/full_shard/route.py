@@ -209,7 +209,8 @@ class FullShardRoute(Route):
         return not self._sharded_ids.isdisjoint(stepped_ids(optimizer))
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        self._discards.partial.refuse_writes()
+        if self._discards.has_had_sums:
+            self._discards.partial.refuse_writes()
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
             self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
 

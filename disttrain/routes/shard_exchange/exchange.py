@@ -30,8 +30,7 @@ from disttrain.core.log import logger
 from disttrain.core.tensors import copy_each_
 from disttrain.core.versions import migration
 from disttrain.routes.shard_exchange.gradients import GradientBucket
-from disttrain.routes.shard_exchange.hosts import HostGroups
-from disttrain.routes.shard_exchange.weights import gather_whole
+from disttrain.routes.shard_exchange.hosts import HostGroups, gather_whole
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
 from disttrain.worlds.process.memory import available_bytes, installed_bytes
 from disttrain.worlds.same_start import logs_for_host

@@ -12,12 +12,15 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from disttrain.compression.base import Cast, Compressor
 from disttrain.compression.feedback.compact_error import CODE, CompactEF14
 from disttrain.compression.means.compressed_mean import CompressedMean, CompressedMeanConfig
 from disttrain.compression.means.reducers import Gather, ReduceResult
 from disttrain.compression.messages.shards import Message, Planner, RowOfShards, ShardRange
 from disttrain.compression.row_column import on_gpu
+from disttrain.compression.row_column.compressor import RowColumnInTiles
 from disttrain.core.parameters import Layout, ParameterSlice
+from disttrain.core.tensors import joined
 from disttrain.routes.shard_exchange.hosts import HostGroups
 from disttrain.worlds.stacked_world import StackedWorld
 from disttrain.worlds.weighing import rank_ordered_mean
@@ -88,6 +91,9 @@ class GradientBucket:
         exchange = Gather(config.compressor, in_any_order=True)
         self._mean.begin(layout, _OtherHosts(hosts), like.dtype, like.device, seed, exchange=exchange)
         self._prepare_kernels(like)
+        self._compressors: dict[str, Compressor] = {}  # by the name of each stack, unless error feedback must see the payloads
+        if self._mean.is_stateless and isinstance(config.compressor, RowColumnInTiles | Cast):
+            self._compressors = {param.name: config.compressor.for_shape(param.shape) for param in params}
         self._deferred: Tensor | None = None  # the sums [H - 1, n] of a step's earlier passes
         self._deferred_names: set[str] = set()
 
@@ -119,7 +125,9 @@ class GradientBucket:
             vectors = [stack.read(others, hosts.other_hosts).to(mean.dtype) for stack in message]
             if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
                 torch._foreach_div_(vectors, loss_scale)
-            if is_compressed:
+            if is_compressed and self._compressors:
+                means = self._exchange_without_state(params, vectors)
+            elif is_compressed:
                 means = mean.exchange_update(mean.world, params, vectors, overwrites=True).vectors
             else:
                 means = mean.exchange_plainly(mean.world, params, vectors).vectors
@@ -130,6 +138,19 @@ class GradientBucket:
                 total = stack.read(own[None], [hosts.host]).add(received, alpha=hosts.num_hosts - 1)
                 stack.write(own[None], [hosts.host], total)
         mean.advance()
+
+    def _exchange_without_state(self, params: Sequence[ParameterSlice], vectors: Sequence[Tensor]) -> list[Tensor]:
+        """Sends each host its row of the ``vectors [H - 1, numel]``, and returns the received rows' means ``[1, numel]``."""
+        compressors = [self._compressors[param.name] for param in params]
+        payloads = [compressor.encode(vector) for compressor, vector in zip(compressors, vectors, strict=True)]
+        sizes = [payload.shape[-1] for payload in payloads]
+        message = joined(payloads)
+        del payloads
+        received = self._hosts.all_to_all(message).split(sizes, dim=-1)
+        return [
+            compressor.decode_mean(rows[None], vector.shape[1], vector.dtype, in_any_order=True, out=vector[:1])
+            for compressor, rows, vector in zip(compressors, received, vectors, strict=True)
+        ]
 
     # --- sums that wait for the step's last pass -----------------------------------------------------------------------
 

@@ -15,6 +15,8 @@ from disttrain.worlds.world import World
 
 STAGED_BYTES = 2**28
 """Inside a host, one collective takes the rows of as many hosts as fit into so many bytes. A temporary buffer needs as many."""
+PIECE_BYTES = 2**27
+"""The limit for a piece, over the rows of all hosts. It bounds the temporary memory for sending."""
 
 
 class HostGroups:
@@ -113,3 +115,17 @@ class HostGroups:
 
     def in_any_process(self, is_true: bool) -> bool:
         return bool(self.gather_from_all(torch.tensor([is_true], dtype=torch.uint8, device="cpu")).any())
+
+
+def piece_entries(num_hosts: int, dtype: torch.dtype) -> int:
+    """Returns the length of a piece's rows."""
+    return max(1, PIECE_BYTES // (num_hosts * dtype.itemsize))
+
+
+def gather_whole(hosts: HostGroups, own: Tensor) -> Tensor:
+    """Returns all hosts' ``own [n]`` as rows ``[H, n]``, where no copy is kept."""
+    rows = own.new_empty(hosts.num_hosts, len(own))
+    length = piece_entries(hosts.num_hosts, own.dtype)
+    for columns, part in zip(rows.split(length, dim=1), own.split(length), strict=True):
+        columns.copy_(hosts.across.gather(part[None])[0])
+    return rows

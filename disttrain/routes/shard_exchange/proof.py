@@ -11,7 +11,7 @@ from torch import Tensor
 from disttrain.compression import Cast, NoFeedback
 from disttrain.compression.means.compressed_mean import CompressedMeanConfig
 from disttrain.compression.messages.shards import Shard
-from disttrain.core.errors import UserError
+from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.routes.proofs import REAL_ENTRIES, difference_of, marked_sample, sample_of
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.gradients import GradientBucket
@@ -57,4 +57,5 @@ def refuse_a_difference(exchange: FullShard, collective: str, library: str, what
     """``what`` says what differs in this process, and is empty if nothing does."""
     if exchange.hosts.in_any_process(bool(what)):
         what = what or "another process has found a difference"
-        raise UserError(DIFFERS.format(collective=collective, library=library, what=what))
+        with ending_with_the_message():
+            raise UserError(DIFFERS.format(collective=collective, library=library, what=what))

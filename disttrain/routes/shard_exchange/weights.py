@@ -1,7 +1,11 @@
 """Keeps a host's copy of a model's weights bitwise equal to the shards of all processes.
 
-Each process compares its shards with its own row of the copy, and sends the difference without loss. So it does not matter why a
-weight has changed: by a step, a load, a clamp or a hook. The copy is never saved.
+Each process compares its shards with its own row of the copy, and sends the difference in the lossless code of
+`compression/exact/`. So it does not matter why a weight has changed: by a step, a load, a clamp or a hook. The copy is never
+saved.
+
+A message turns the sender's old values into its new ones, so it never repairs a copy that has gone wrong. But it has a checksum
+of the new values. Where any host finds that wrong, all send the piece whole.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -15,7 +19,7 @@ from torch import Tensor
 from disttrain.compression.exact import code
 from disttrain.core.tensors import copy_each_, joined
 from disttrain.routes.shard_exchange.exchange import FullShard
-from disttrain.routes.shard_exchange.hosts import HostGroups
+from disttrain.routes.shard_exchange.hosts import HostGroups, piece_entries
 from disttrain.worlds.alignment import ALIGNED_BYTES
 
 COMPARED_EVERY = 32
@@ -25,8 +29,6 @@ HAS_DIFFERED = (
     "computed with wrong weights. The cause is faulty memory, a faulty link or a faulty kernel: if this recurs, check the hosts, "
     "set DISTTRAIN_TRITON=0, and resume from a checkpoint"
 )
-PIECE_BYTES = 2**27
-"""The limit for a piece, over the rows of all hosts. It bounds the temporary memory for sending."""
 WORD_BYTES = 4
 WHOLE = -1
 """Stands for a message's size if the piece must travel whole."""
@@ -96,25 +98,11 @@ class Piece:
             self._has_failed = code.decode_(self.rows, received, sizes).any() if any(sizes) else None
 
 
-def piece_entries(num_hosts: int, dtype: torch.dtype) -> int:
-    """Returns the length of a piece's rows."""
-    return max(1, PIECE_BYTES // (num_hosts * dtype.itemsize))
-
-
 def agreed_sizes(measured: Tensor, least: Tensor) -> Tensor:
     """Returns the sizes that travel, given those that all have ``measured [H, G, pieces]``, and the ``least [pieces]``."""
     multiple = ALIGNED_BYTES // WORD_BYTES
     aligned = (torch.maximum(measured, least) + multiple - 1) // multiple * multiple
     return aligned.masked_fill((measured == WHOLE).any(0), WHOLE)
-
-
-def gather_whole(hosts: HostGroups, own: Tensor) -> Tensor:
-    """Returns all hosts' ``own [n]`` as rows ``[H, n]``, where no copy is kept."""
-    rows = own.new_empty(hosts.num_hosts, len(own))
-    length = piece_entries(hosts.num_hosts, own.dtype)
-    for columns, part in zip(rows.split(length, dim=1), own.split(length), strict=True):
-        columns.copy_(hosts.across.gather(part[None])[0])
-    return rows
 
 
 class ShardFormat(NamedTuple):

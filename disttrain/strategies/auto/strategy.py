@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError
 from disttrain.core.parameters import Layout, ParameterSlice
 from disttrain.core.quantities import PAYLOAD_SHARE, BitRate, Duration
+from disttrain.core.tensors import overwrite
 from disttrain.strategies.auto.choice import FIRST_STEPS, Choice, ExchangeMode
 from disttrain.strategies.auto.chooser import Chooser
 from disttrain.strategies.auto.decision import FRAGMENTS, SHORTEST_ROUND, RoundSettings
@@ -44,7 +45,6 @@ from disttrain.strategies.roles import (
     ToleratesLateRounds,
     counted_steps,
     late_gradients_of,
-    reduce_in_place,
 )
 from disttrain.strategies.thin_link.config import ThinLinkConfig
 from disttrain.strategies.thin_link.defaults import FEWEST_STEPS_TO_REFINE, MOST_REACH
@@ -251,7 +251,10 @@ class Auto(
 
     def reduce_in_place(self, params: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> None:
         assert self.delegate is not None
-        reduce_in_place(self.delegate, params, gradients)
+        if isinstance(self.delegate, ReducesInPlace):
+            self.delegate.reduce_in_place(params, gradients)
+        else:
+            overwrite(gradients, self.delegate.reduce(params, gradients))
 
     def swap_gradients(
         self,

@@ -17,8 +17,8 @@ from tests.fake_cuda import CUDA
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.uint8])
 def test_the_kernels_pass_their_check(gpu, dtype, caplog):
-    backends._checked.cache_clear()
-    assert backends.backend_for(torch.empty(1, device=CUDA), format_of(dtype)) is launches
+    backends.checked.cache_clear()
+    assert code.backend_for(torch.empty(1, device=CUDA), format_of(dtype)) is launches
     assert not caplog.messages
 
 
@@ -34,7 +34,7 @@ FAULTS = {
 def test_a_planted_fault_leaves_the_run_in_plain_torch(gpu, monkeypatch, tmp_path, caplog, name):
     right, wrong, said = FAULTS[name]
     monkeypatch.setattr(exact, "triton_kernels", with_a_fault(triton_kernels, right, wrong, tmp_path))
-    assert backends._checked.__wrapped__(launches, CUDA, format_of(torch.bfloat16)) is in_torch
+    assert backends.checked.__wrapped__(launches, CUDA, format_of(torch.bfloat16)) is in_torch
     assert said in caplog.text
 
 

@@ -40,9 +40,9 @@ def install(has_triton: bool) -> None:
     start_check.check_kernels = lambda *_: None
     launches.run = _run
     if find_spec("disttrain.compression.exact") is not None:
-        from disttrain.compression.exact import backends, launches as exact_launches
+        from disttrain.compression.exact import backends, code, launches as exact_launches
 
-        backends.why_unavailable = lambda: None
+        code.why_unavailable = lambda: None
         backends.check_kernels = lambda *_: None
         exact_launches.run = _run_for_weights
 
