@@ -72,7 +72,7 @@ def record(
     module, strategy = build_model(wide), build_strategy()
     attached = attach(module, strategy, world)
     model, optimizer = attached.model, build_optimizer(module)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     counted = world.traffic.payload_bytes, world.traffic.wire_bytes
     gradients, parameters = [], []
     for step in range(STEPS):

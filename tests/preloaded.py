@@ -28,7 +28,7 @@ preload(
     "disttrain.training.federated.consortium.owner_command",
     "disttrain.training.federated.federating.federate",
     "disttrain.hub.store.joining",
-    "disttrain.training.worker.settling",
+    "disttrain.training.worker.resolving",
     "jinja2",
     "matplotlib.figure",
     "matplotlib.backends.backend_agg",

@@ -45,7 +45,7 @@ def test_a_plain_run_loads_no_add_on_and_needs_only_the_small_installation(tmp_p
 def test_the_hooks_of_trainers_load_neither_the_hub_nor_tasks():
     hooks = "disttrain.programs.trainers.transformers_trainer.hooks, disttrain.programs.trainers.lightning_trainer.hooks"
     loaded = subprocess.check_output([sys.executable, "-c", f"import sys, {hooks}; print(*sys.modules)"], text=True).split()
-    assert {name.split(".")[1] for name in loaded if name.startswith("disttrain.")} - CORE == {"trainers", "recording"}
+    assert {name.split(".")[1] for name in loaded if name.startswith("disttrain.")} - CORE == {"programs", "recording"}
 
 
 def test_the_core_knows_the_names_of_all_federated_algorithms():

@@ -25,7 +25,7 @@ def trained(world, *faults):
     module, strategy = nn.Sequential(nn.Linear(6, 33), nn.Tanh(), nn.Linear(33, 3)), DDPConfig().build()
     attached = attach(module, strategy, world)
     model, optimizer = attached.model, torch.optim.SGD(module.parameters(), 0.1)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     inject(strategy, world, faults)
     torch.manual_seed(world.rank)
     seconds = []

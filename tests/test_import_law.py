@@ -11,19 +11,28 @@ from tests.packages import ADD_ONS, CORE, ORDER, ORDER_OF_FOLDERS, REST
 PACKAGE = Path(__file__).parents[1] / "disttrain"
 KNOW_TORCH_DISTRIBUTED = (
     "worlds/",
+    "routes/",
     "driver/",
     "integrations/",
     "elastic_runs/sites/",
-    "privacy/",
-    "trainers/",
-    "zero/",
-    "training/worker/inner_fsdp.py",
-    "tools/programs/",
+    "elastic_runs/privacy/",
+    "programs/trainers/",
+    "programs/unedited/",
     "cli/link_speed.py",
     "launch/",
 )
+INNER_NAMES = (
+    "torch.distributed.fsdp._",
+    "torch.distributed._composable",
+    "torch.nn.parallel.distributed._",
+    "deepspeed",
+    "disttrain.core.inner_names.InnerName",
+    "disttrain.routes.ddp.inner",
+    "disttrain.routes.fsdp2.inner",
+)
+"""The private modules of DDP and FSDP2, all of DeepSpeed, and our views of their objects."""
 ASKED_FOR_BY_AN_ARGUMENT = {
-    "integrations/attach.py": {"elastic_runs", "privacy", "zero"},  # join=, privacy=, a DeepSpeed engine
+    "integrations/attach.py": {"elastic_runs"},  # join=, privacy=
     "integrations/choice.py": {"config"},  # a YAML file as the strategy
 }
 """The only imports that point up. Each stands inside the branch for its argument; `test_core_alone.py` runs the others."""
@@ -41,7 +50,7 @@ def package_of(module):
 def depth_in(package, module):
     """Returns the index of a module's folder in its package's order."""
     order = ORDER_OF_FOLDERS[package]
-    folder = f"{module}.".split(".")[2]
+    folder = f"{module}.".removeprefix(f"disttrain.{package}.").partition(".")[0]
     return order.index(folder if folder in order else REST)
 
 
@@ -60,6 +69,24 @@ def test_only_worlds_launch_and_attach_import_torch_distributed():
             assert not [name for name in imports(path) if name.startswith("torch.distributed")], place
 
 
+def test_only_routes_import_inner_names_of_ddp_fsdp2_and_deepspeed():
+    found = {path: [name for name in imports(path) if name.startswith(INNER_NAMES)] for path in PACKAGE.rglob("*.py")}
+    users = {path.relative_to(PACKAGE).parts[0] for path, names in found.items() if names}
+    assert users == {"routes"}
+
+
+def test_routes_load_no_driver():
+    modules = ", ".join(module_of(path).removesuffix(".__init__") for path in (PACKAGE / "routes").rglob("*.py"))
+    program = f"import sys, {modules}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], cwd=PACKAGE.parent, text=True).split()
+    assert {package_of(name) for name in loaded} == {None, "routes", "strategies", "compression", "optim", "worlds", "core"}
+
+
+def test_the_tree_has_few_packages_and_levels():
+    assert len(HEIGHT) <= 20
+    assert len(ORDER) <= 12
+
+
 def test_imports_point_down():
     upward = set()
     for path in PACKAGE.rglob("*.py"):
@@ -75,11 +102,12 @@ def test_imports_point_down():
 def test_imports_point_down_among_the_folders_of_a_package():
     upward = set()
     for package, order in ORDER_OF_FOLDERS.items():
-        assert all((PACKAGE / package / folder / "__init__.py").is_file() for folder in order if folder != REST), package
-        for path in (PACKAGE / package).rglob("*.py"):
+        room = PACKAGE.joinpath(*package.split("."))
+        assert all((room / folder / "__init__.py").is_file() for folder in order if folder != REST), package
+        for path in room.rglob("*.py"):
             own_depth = depth_in(package, module_of(path))
             for name in imports(path):
-                if package_of(name) == package and depth_in(package, name) < own_depth:
+                if name.startswith(f"disttrain.{package}.") and depth_in(package, name) < own_depth:
                     upward.add(f"{path.relative_to(PACKAGE)} imports {name}")
     assert not upward, "\n".join(sorted(upward))
 
@@ -88,7 +116,7 @@ def test_every_package_is_wholly_in_the_core_or_wholly_an_add_on():
     packages = {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
     assert packages == CORE | ADD_ONS
     assert not CORE & ADD_ONS
-    assert {path.name for path in PACKAGE.glob("*.py")} == {"__init__.py", "__main__.py"}
+    assert {path.name for path in PACKAGE.glob("*.py")} == {"__init__.py", "__main__.py", "testing.py"}
 
 
 def test_the_commands_and_the_pages_of_a_run_load_without_torch():
@@ -128,9 +156,11 @@ def test_what_runs_inside_a_users_loop_names_the_device_of_every_new_tensor():
     """A script may have called ``torch.set_default_device("cuda")``."""
     factories = {"tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint", "randperm", "eye", "linspace"}
     of_elastic_runs = ("elastic_runs", "hub/averaging")
-    of_add_ons = ("training", "trainers", "zero", "privacy", "tools/programs", "federated_runs/federating", *of_elastic_runs)
-    folders = ("driver", "worlds", "strategies", "compression", "optim", "integrations", *of_add_ons)
-    for path in {path for each in folders for path in (PACKAGE / each).rglob("*.py")} - {*PACKAGE.glob("worlds/process/*")}:
+    of_add_ons = ("programs/trainers", "programs/unedited", "training/federated/federating", *of_elastic_runs)
+    of_training = ("training/builtin_loop", "training/checkpoint", "training/script", "training/worker")
+    folders = ("driver", "routes", "worlds", "strategies", "compression", "optim", "integrations", *of_add_ons, *of_training)
+    outside_loops = {*PACKAGE.glob("worlds/process/*"), *PACKAGE.glob("compression/checks/*")}
+    for path in {path for each in folders for path in (PACKAGE / each).rglob("*.py")} - outside_loops:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and ast.unparse(node.func) in {f"torch.{name}" for name in factories}:
                 assert {"device", None} & {each.arg for each in node.keywords}, f"{path}:{node.lineno}"

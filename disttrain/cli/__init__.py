@@ -1,6 +1,10 @@
 """The command ``disttrain``. `commands/` has a function for each subcommand.
 
-Those functions check their options, and call ``disttrain.launch``, ``disttrain.tools`` or a lower package.
+Those functions check their options, and call ``disttrain.launch``, a lower package, or one of the tools here:
+
+- Before a run, `doctor.py`, `selftest/`, `planning/` and `comparing/` help to set it up. `link_speed.py` measures for the doctor.
+- `emulation/` starts workers over shaped links.
+- After a run, `evaluating/`, `merging.py` and `exporting.py` with `model_card.py` work on its result.
 """
 
 import sys

@@ -20,7 +20,7 @@ from disttrain.core.hashes import sha256_of
 from disttrain.core.modules import train_only
 from disttrain.core.random import seed_model
 from disttrain.core.tensors import first_difference
-from disttrain.driver.model_state.buffers import Policy, choice_of, settle_buffers
+from disttrain.driver.model_state.buffers import Policy, choice_of, finalize_buffers
 from disttrain.recording.display import Display
 from disttrain.recording.run_folder import RunFolder, new_output, refuse_used, to_json, write_atomically
 from disttrain.recording.weights import BASE, export_weights, read_base_hash, read_weights
@@ -109,7 +109,7 @@ def _measure(models: list["SavedModel"], module: nn.Module, evaluate: Evaluate, 
         local.append(evaluate(module))
     distance, norm = _load_mean(module, states)
     rows = {name: torch.stack([state.get(name, buffer) for state in states]) for name, buffer in module.named_buffers()}
-    settle_buffers(policy, module, rows, StackedWorld(len(states)), _training_inputs(models[0].config, corpus))
+    finalize_buffers(policy, module, rows, StackedWorld(len(states)), _training_inputs(models[0].config, corpus))
     return Mergeability(local, evaluate(module), distance, norm)
 
 

@@ -1,13 +1,13 @@
 """Compression of gradients and deltas: compressors, error feedback, and the collectives that average compressed payloads.
 
 Begin with `base.py`, the interface of a compressor, which `row_column/`, `quantize.py`, `sparse.py` and `power_sgd.py` implement.
-Then read `means/compressed_mean.py`: it combines a compressor with a rule of `feedback/rules.py` and a collective of
-`means/reducers.py`. `feedback/step.py` applies the rule. `feedback/states.py` and `feedback/compact_error.py` keep its states,
-and `feedback/spikes.py` guards them. `feedback/held_errors.py` and `feedback/unused.py` leave frozen and unused weights alone,
-and `feedback/server_errors.py` serves checkpoints. `means/grouped_mean.py` lets a host send once: each process sends its part
-(`means/pipelines.py`) of a few large matrices (`messages/stacks.py`). Among fixed workers, ``row_column`` sends gradients in
-`messages/`. `means/moving_states.py` brings other checkpoints' states there. `contract.py` tries a user's compressor when a run
-starts. `exact/` is a lossless code for the change of weights.
+
+- `feedback/` has error feedback: EF14, EF21 and EControl.
+- `messages/` lays out many gradients in a few messages.
+- `means/` combines a compressor, a rule of error feedback and a collective to a mean over the workers.
+- `exact/` is a lossless code for the change of weights.
+
+`contract.py` tries a user's compressor when a run starts, and `checks/` when the user asks for it.
 """
 
 from disttrain.compression.base import (

@@ -14,7 +14,7 @@ from disttrain.core.summary import MEASURED
 from disttrain.core.waits import Cause
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.counters import InterfaceCounter, RunClock
-from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.buffers import finalize_buffers
 from disttrain.strategies.base import buffer_policy
 from disttrain.worlds.process.memory import peak_memory_bytes
 from disttrain.worlds.traffic import all_reduce_wire_bytes
@@ -99,10 +99,10 @@ class Account:
             merge()
         return not self.is_cut_off
 
-    def settle_buffers(self, batches: Iterator[Any] | None = None) -> None:
+    def finalize_buffers(self, batches: Iterator[Any] | None = None) -> None:
         """Sets the final model's buffers, as ``strategy.buffers`` says."""
         policy = buffer_policy(self.attached.strategy)
-        self.world.once(lambda world: settle_buffers(policy, self.attached.module, None, world, batches, on_all=False))
+        self.world.once(lambda world: finalize_buffers(policy, self.attached.module, None, world, batches, on_all=False))
 
     # --- validation on a site's own data -----------------------------------------------------------------------------
 

@@ -224,14 +224,14 @@ class StatusExchange:
         if self._loop_ends_steps:
             self._next = min(step + until_next, max(self._last_step, step + 1))
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Waits for the messages in flight, so that none is left when the process ends."""
         for sent in self._sent:
             sent.wait()
 
     def forget(self) -> None:
         """Drops the messages in flight, because the run goes on from a saved state."""
-        self.settle()
+        self.flush()
         self._sent = []
         self._received_step = 0
 

@@ -54,7 +54,7 @@ MOST_NON_FINITE = 20
 SPOILED_WEIGHT = 1e4
 """A weight of this magnitude shows that the model itself, and not a batch, causes gradients that are not finite."""
 
-followed: WeakSet[Optimizer] = WeakSet()
+attached_optimizers: WeakSet[Optimizer] = WeakSet()
 """The optimizers that a strategy follows now."""
 
 
@@ -63,7 +63,7 @@ class PassesMissing(UserError):
 
 
 class Stepping:
-    """Runs a strategy's part of each step of the optimizer that :meth:`follow` is given.
+    """Runs a strategy's part of each step of the optimizer that :meth:`register_optimizer` is given.
 
     All methods run in the loop's thread, most of them inside ``optimizer.step()``. ``wrapper`` is torch's DDP around the module,
     if there is one. Closing ``weights.undo`` removes all hooks, also the route's and the driver's.
@@ -171,7 +171,7 @@ class Stepping:
         """Whether gradients are exchanged in the optimizer's step. A worker then steps even if it has not trained."""
         return self.route.ends_in_the_step
 
-    def follow(
+    def register_optimizer(
         self,
         optimizer: Optimizer,
         multiplier: Callable[[int], float] | None = None,
@@ -199,7 +199,7 @@ class Stepping:
         self._widen_if_needed(0)
         if sees_overflow:  # a GradScaler then calls every step, puts its scale into `grad_scale`, and leaves overflows to us
             optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
-        self.route.follow(self)
+        self.route.bind(self)
 
     def _change_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
         """Runs in torch's global step pre-hook. Torch then calls the hooks that the new ``optimizer`` gets here."""
@@ -223,23 +223,23 @@ class Stepping:
         has_no_rounds = self.strategy.replicated and self.strategy.reduces_gradients
         if not has_no_rounds:  # otherwise the kind of optimizer does not matter to the strategy
             self.strategy.context.note_optimizer(optimizer)
-        self.strategy.follow(optimizer)
+        self.strategy.register_optimizer(optimizer)
         self.optimizer = optimizer
         self._optimizer_reset = OptimizerReset([*members, *wrappers])
         self._accumulation = Accumulation(optimizer)
         self.scaling.optimizers = [optimizer, *wrappers]
-        self.weights.follow(optimizer, wrappers)
+        self.weights.register_optimizer(optimizer, wrappers)
         self._register_step_hooks(optimizer, self._step_hooks)
         if self._successors is not None:
-            self._successors.note_followed(members)
+            self._successors.note_attached(members)
 
     def _register_step_hooks(self, optimizer: Optimizer, undo: ExitStack) -> None:
         for member in {optimizer, *members_of(optimizer)}:
             if hasattr(member, "checks_gradients"):  # the driver checks them, and each further check waits for a GPU
                 member.checks_gradients = False
                 undo.callback(setattr, member, "checks_gradients", True)
-            followed.add(member)
-            undo.callback(followed.discard, member)
+            attached_optimizers.add(member)
+            undo.callback(attached_optimizers.discard, member)
         if isinstance(optimizer, SeveralOptimizers):
             optimizer.register_hooks(undo, lambda: self.route.waits_for_the_step)
         undo.callback(optimizer.register_step_pre_hook(untraced(self._before_step)).remove)
@@ -257,7 +257,7 @@ class Stepping:
 
     def restore_memory(self, has_ended: bool = False) -> None:
         """Notices what the script has done to the parameters: given them other memory, or loaded other weights."""
-        self.route.take_back()
+        self.route.restore_weights()
         self.weights.restore_memory(has_ended)
 
     def update_ddp_sync(self) -> None:
@@ -469,7 +469,7 @@ class Stepping:
 
         An elastic run reverses the order, so that it can leave gradients that are not finite out of the mean.
         """
-        self._take_the_mean(has_gradients)
+        self._exchange_and_clip(has_gradients)
         return self._count_own_gradients(has_gradients, overflow)
 
     def _count_own_gradients(self, has_gradients: bool, overflow: Tensor | float) -> bool:
@@ -481,7 +481,7 @@ class Stepping:
         self._count_step(is_finite)
         return is_finite
 
-    def _take_the_mean(self, has_gradients: bool) -> None:
+    def _exchange_and_clip(self, has_gradients: bool) -> None:
         """Exchanges the gradients, and clips their mean."""
         self.weights.before_exchange(self.counts.steps)
         norm = self._reduce_gradients(has_gradients)
@@ -566,7 +566,7 @@ class Stepping:
         self.balancer.open_step(has_gradients=False, skips=True)
         ends_in_the_step = self.route.ends_in_the_step
         if ends_in_the_step:
-            self._take_the_mean(has_gradients=False)
+            self._exchange_and_clip(has_gradients=False)
         if self.weights.before_step(self.counts.steps):
             self._set_rates(may_warm_up=False)
             if ends_in_the_step:

@@ -24,7 +24,7 @@ from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.balance.settings import PaceSetting
 from disttrain.driver.model_function import tokenizer_metadata
-from disttrain.driver.stepping import followed
+from disttrain.driver.stepping import attached_optimizers
 from disttrain.integrations.beginning import Starter, begin_alone, connect
 from disttrain.integrations.choice import chosen
 from disttrain.integrations.divided_optimizer import warn_of_own_division
@@ -214,8 +214,8 @@ def _announced(account: Account) -> Account:
 def _warn_without_finish(attached: ref[Attachment]) -> None:
     """Runs at exit, and warns a script that has not called ``finish()`` that its workers' models differ."""
     driver = attached()
-    # finish() takes the optimizer out of `followed`.
-    if driver is None or driver.optimizer not in followed or driver.strategy.world.size == 1:
+    # finish() takes the optimizer out of `attached_optimizers`.
+    if driver is None or driver.optimizer not in attached_optimizers or driver.strategy.world.size == 1:
         return
     if driver.counts.steps and not (driver.strategy.replicated or driver.merges_after(driver.counts.steps)):
         logger.warning("the script ended without finish(), so every worker has a model of its own")

@@ -59,7 +59,7 @@ class Starter:
             strategy = self._build_strategy()
             attached = self._attach(strategy, seed)
             compare_optimizers(world, strategy, optimizer)
-            attached.follow(optimizer, sees_overflow=False, wrappers=wrappers, may_change=request.line is None)
+            attached.register_optimizer(optimizer, sees_overflow=False, wrappers=wrappers, may_change=request.line is None)
         if attached.route.waits_for_the_step and not request.hands_over_clipping and logs_for_host(world):
             logger.info(OWN_GRADIENT)
         self._weigh_workers(attached.balancer)
@@ -145,7 +145,7 @@ def importance_of(worker: int, samples: Sequence[int], batches: Sequence[int | N
 def begin_alone(module: nn.Module, optimizers: Sequence[Optimizer], config: StrategyConfig, name: str, seed: int = 0) -> Account:
     """Starts ``config`` in a process that exchanges nothing, in place of the strategy that the user has chosen by ``name``."""
     attached = attach(module, config.build(), StackedWorld(1), seed)
-    attached.follow(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
+    attached.register_optimizer(optimizers[-1], sees_overflow=False, wrappers=optimizers[:-1])
     return Account(attached, name)
 
 

@@ -104,7 +104,7 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
         weights, RouteSetup(request.strategy, world.traffic, request.seed), _spans_hosts(world.shard_group)
     )
     attached = Attachment(weights, route)
-    attached.follow(optimizer, sees_overflow=False, wrappers=wrappers)
+    attached.register_optimizer(optimizer, sees_overflow=False, wrappers=wrappers)
     if not route.replaces_collectives:
         size = world.shard_group.size
         logger.info(f"plain FSDP on {size} processes" if size > 1 else "one process: it trains without a strategy")

@@ -13,7 +13,7 @@ from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.parameters import check_alike
 from disttrain.driver.optimizers.successors import inner_optimizer
-from disttrain.driver.stepping import followed
+from disttrain.driver.stepping import attached_optimizers
 from disttrain.integrations.divided_optimizer import check_the_setting
 from disttrain.integrations.request import Request
 from disttrain.optim.several import SeveralOptimizers, members_of
@@ -77,12 +77,12 @@ def _as_one(chains: list[list[Optimizer]], request: Request) -> list[Optimizer]:
 
 
 def _refuse_a_second_strategy(module: nn.Module, optimizer: Optimizer) -> None:
-    """Raises a UserError if optimizer or module has a strategy already. ``followed`` has the optimizers that have one."""
-    if any(member in followed for member in members_of(optimizer)):
+    """Raises a UserError if optimizer or module has a strategy already."""
+    if any(member in attached_optimizers for member in members_of(optimizer)):
         raise UserError("this optimizer already has a strategy: call finish() on it first")
     own = parameter_ids(optimizer)
     in_the_model = set(map(id, module.parameters()))
-    unrelated = [theirs for theirs in map(parameter_ids, followed) if theirs.isdisjoint(own)]
+    unrelated = [theirs for theirs in map(parameter_ids, attached_optimizers) if theirs.isdisjoint(own)]
     if any(theirs & in_the_model for theirs in unrelated):
         raise UserError("this model already has a strategy, with another optimizer: give attach() all of them at once, as in "
                         "attach(model, [muon, adamw], ...), or call finish() first")  # fmt: skip

@@ -57,8 +57,8 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         preload("disttrain.training.builtin_loop.loop", "torch._dynamo")  # only now, because it takes seconds
         from disttrain.config import load_config
         from disttrain.training.builtin_loop.loop import fit
+        from disttrain.training.worker.resolving import check_files
         from disttrain.training.worker.session import Session
-        from disttrain.training.worker.settling import check_files, settle
 
         loaded = load_config(own_or_example(arguments[0]), arguments[1:])
         has_shards = loaded.config.has_shards
@@ -79,7 +79,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
             return STOPPED if session.stopping.interrupted and not session.completed else DONE
 
         code = train(
-            Session(loaded.config, info, stop_request, settle)
+            Session(loaded.config, info, stop_request, resolve)
         )  # the session's module must not outlive the process group
     except BaseException as error:
         try:

@@ -115,7 +115,7 @@ class Route:
     # A route for `disttrain attach` needs none of the following. In each step, a driver calls before_step(), exchange() if the
     # route ends_in_the_step, check_the_step(), the optimizer, after_step() and prepare(), all in the loop's thread.
 
-    def follow(self, loop: "TrainingLoop") -> None:
+    def bind(self, loop: "TrainingLoop") -> None:
         """Begins to serve a driver, which has its optimizer now."""
 
     def on_new_optimizer(self) -> None:
@@ -165,7 +165,7 @@ class Route:
     def prepare(self) -> None:
         """Gets ready for the next step, after the strategy's state has changed."""
 
-    def take_back(self) -> None:
+    def restore_weights(self) -> None:
         """Undoes what the route has done to the weights for a pass, in case no step has followed."""
 
     def expect_waiting(self) -> None:
@@ -180,7 +180,7 @@ class Route:
     def before_saving(self) -> None:
         """Runs when the loop asks for the state, before anything waits for the exchanges in flight."""
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Completes the strategy's state, before that is saved."""
 
     def state(self) -> dict[str, Any]:

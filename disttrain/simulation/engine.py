@@ -60,7 +60,7 @@ class Engine:
         are_broadcast = strategy.replicated and shares_buffers(strategy)
         self._buffer_rounds = BufferRounds(strategy, self._buffers) if are_apart and not are_broadcast else None
         for optimizer in self.optimizer.instances:
-            strategy.follow(optimizer)
+            strategy.register_optimizer(optimizer)
 
     @torch.no_grad()
     def share_buffers(self) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from disttrain.config import LoadedConfig
 from disttrain.config.batches import expect_samples
 from disttrain.core.errors import UserError, users_mistakes
-from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.buffers import finalize_buffers
 from disttrain.recording.run_folder import RunFolder, read_metrics, read_object
 from disttrain.recording.timeline import Timeline, read_timeline
 from disttrain.simulation.coordinated_world import RoundOutcome
@@ -154,7 +154,7 @@ class ReplayRun(InProcessRun):
     def result(self) -> nn.Module:
         replicas = self._rows.replicas
         module = replicas.load(self._result)
-        settle_buffers(self.config.strategy.buffers, module, replicas.buffers, self._rows.world, None)
+        finalize_buffers(self.config.strategy.buffers, module, replicas.buffers, self._rows.world, None)
         return module
 
     def summary(self) -> dict[str, Any]:

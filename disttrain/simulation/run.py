@@ -20,7 +20,7 @@ from disttrain.core.tensors import to_device
 from disttrain.driver.accounts import ddp_step_bytes
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import check_pace, given_pace
-from disttrain.driver.model_state.buffers import choice_of, settle_buffers
+from disttrain.driver.model_state.buffers import choice_of, finalize_buffers
 from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.optim import GroupRow, table
 from disttrain.recording.run_folder import RunFolder, to_json
@@ -284,7 +284,7 @@ class Simulation(InProcessRun):
         module = self._replicas.load(self._result)
         policy = self.config.strategy.buffers if self.completed else "local"
         inputs = (self.microbatches(step)[0][0][0].to(self.device) for step in count())
-        settle_buffers(policy, module, self._replicas.buffers, self._world, inputs)
+        finalize_buffers(policy, module, self._replicas.buffers, self._world, inputs)
         return module
 
     def summary(self) -> dict[str, Any]:

@@ -90,7 +90,7 @@ class Strategy:
         self.context.begin(world)
         self.gradients = world.lane("gradients", in_step=True) if self._overrides_reduce else None
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         """Inspects the optimizer before its first step, or each worker's in a simulation. Raises ValueError if it is unfit."""
 
     def reduce(self, units: Sequence[ParameterSlice], gradients: Sequence[Tensor]) -> list[Tensor]:

@@ -251,11 +251,11 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         for name, state in self.local.items():
             if is_expendable(name):
                 state.zero_()
-        self._take_over(saved)
+        self._adopt_states(saved)
         estimates = ", and all estimates begin at the shared one" if self.config.feedback.means else ""
         return f"error feedback begins anew where its state is not at hand{estimates}" if self.local else ""
 
-    def _take_over(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
+    def _adopt_states(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
         """Copies the saved states. If they were cut into other parts, it joins them to whole parameters and cuts them anew."""
         size = self._saved_group_size or self.group_size  # of the saved run's groups
         mean = self.mean

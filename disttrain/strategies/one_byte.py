@@ -67,7 +67,7 @@ class OneByte(ForwardOnly, Strategy):
         super().widen(x, layout)
         self.steps = steps
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         groups = optimizer.param_groups
         if type(optimizer) is not SGD or any(group["momentum"] or group["weight_decay"] for group in groups):
             raise ValueError("one_byte has no gradients: set optimizer.name=sgd, with momentum=0 and weight_decay=0")

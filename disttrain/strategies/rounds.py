@@ -51,12 +51,12 @@ class InRounds(HasArrangement, Rounds, Strategy):
         self._has_begun = True
         self._make_groups(world)
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         self._followed[optimizer] = None
 
     @cached_property
     def _followed(self) -> WeakKeyDictionary[Optimizer, None]:
-        """The optimizers that :meth:`follow` has got, in their order. One that the script has dropped is not kept alive."""
+        """The optimizers that :meth:`register_optimizer` has got, in their order. One that the script has dropped is not kept alive."""
         return WeakKeyDictionary()
 
     def begin_anew(self, config: StrategyConfig) -> None:
@@ -66,7 +66,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
         self.group_size, self.averages_gradients = groups
         self.begin(self.x, self.layout, self.world, self.seed)
         for optimizer in list(self._followed):
-            self.follow(optimizer)
+            self.register_optimizer(optimizer)
 
     # --- groups ------------------------------------------------------------------------------------------------------
 

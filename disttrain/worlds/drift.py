@@ -87,7 +87,7 @@ class Drift:
         self._warned_of: set[str] = set()
         self._are_processors_alike: bool | None = None
 
-    def follow(self, parameters: Mapping[str, Tensor]) -> None:
+    def watch(self, parameters: Mapping[str, Tensor]) -> None:
         """Takes the present trained parameters, after a loop has added some."""
         self._named = parameters
 

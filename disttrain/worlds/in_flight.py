@@ -134,7 +134,7 @@ class InFlight:
             yield result
         finally:
             if self._stream is not None:
-                self._stream.take_back()
+                self._stream.wait_for_the_caller()
 
     def waiting(self, device: torch.device) -> AbstractContextManager[None]:
         """Context in which the caller waits for this job. Outside of jobs, that counts as exposed."""

@@ -5,7 +5,7 @@ done. ``record_stream`` keeps the caching allocator from reusing memory that the
 
 But recorded memory returns only when the GPU has passed it, and under nccl the host runs up to a step ahead of the GPU. So the
 many messages of gradients are not recorded. They stay alive until the stream that has allocated them waits for the other one:
-see :class:`HeldArguments` and :meth:`SideStream.take_back`.
+see :class:`HeldArguments` and :meth:`SideStream.wait_for_the_caller`.
 """
 
 import weakref
@@ -42,7 +42,7 @@ class SideStream:
         caller.wait_event(ready)
         _keep(result, caller)
 
-    def take_back(self) -> None:
+    def wait_for_the_caller(self) -> None:
         """Lets this stream wait for the caller's. It may then reuse the memory of a result that the caller has read."""
         self._stream.wait_event(self.mark())
 

@@ -40,7 +40,7 @@ class Worker:
         self.module = config.model.build(TokenTask(vocabulary_size=256, sequence_length=128))
         attached = attach(self.module, config.build_strategy(), StackedWorld(1))
         self.optimizer = config.optimizer.build(self.module)
-        attached.follow(self.optimizer)
+        attached.register_optimizer(self.optimizer)
         state, self.store = TrainingState(attached, 0), CheckpointStore(folder, 0, lambda: [0], "bench")
         stopping = Stopping(StopRequest(), folder / "stop", lockstep=True, planned_end=10**9)
         self.saving = Saving(self.store, stopping, STEPS, 60.0, lambda: state.capture({}, {}), print)
@@ -52,7 +52,7 @@ class Worker:
         torch.nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten()).backward()
         self.optimizer.step()
         self.optimizer.zero_grad()
-        self.saving.settle()
+        self.saving.flush()
 
 
 def processor_seconds(work: Callable[[], None]) -> float:

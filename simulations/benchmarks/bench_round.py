@@ -135,7 +135,7 @@ def measure_share(width: int, num_tokens: int, num_rounds: int, profile: cProfil
     drift = torch.empty_like(x).normal_(std=3e-4)  # the same in all steps: means that turn back would get plain steps
     strategy = AutoConfig(link=layout.d, step_time=1.0, adapts=False).build()  # one bit for each parameter and step
     strategy.begin(x, layout, Echo())
-    strategy.follow(torch.optim.AdamW([nn.Parameter(torch.zeros(1))]))
+    strategy.register_optimizer(torch.optim.AdamW([nn.Parameter(torch.zeros(1))]))
     for _ in range(2):  # until auto has chosen, and every fragment has had its first round
         round_seconds(strategy, lambda: x.add_(drift), None)
     own = statistics.median(round_seconds(strategy, lambda: x.add_(drift), profile) for _ in range(num_rounds))

@@ -72,7 +72,7 @@ def with_strategy(world: TorchWorld, bits: int, name: str, module: nn.Module) ->
     strategy.context.total_steps = STEPS  # where there is a warm-up, it takes half of the rounds at most
     attached = attach(module, strategy, world)
     optimizer = torch.optim.SGD(module.parameters(), 1e-3, foreach=False)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     return attached.model, optimizer, attached.finish
 
 

@@ -32,8 +32,8 @@ import torch
 from disttrain.config import load_config
 from disttrain.tasks.data import make_order
 from disttrain.training.builtin_loop.loop import steps
+from disttrain.training.worker.resolving import settle_strategy
 from disttrain.training.worker.session import Session
-from disttrain.training.worker.settling import settle_strategy
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import DONE, StopRequest, leave
 
@@ -101,7 +101,7 @@ def measure(session: Session, cores: list[int]) -> Times:
     start, processor = clock(), time.thread_time()
     number = len(list(training))
     own = [time.thread_time() - processor - sum(in_strategy), clock() - start]
-    session.attached.take(strategy.finish)
+    session.attached.overwrite_weights(strategy.finish)
     compute, trained, ended = world.gather(torch.tensor([[*own, clock() - start]]))[0].amax(0).tolist()
     return Times(compute / number, trained / number, ended - trained)
 

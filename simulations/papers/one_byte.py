@@ -82,7 +82,7 @@ def use(way: str, width: int) -> None:
     tokens, objective = torch.zeros(2, 128, dtype=torch.int64), NextToken()
     optimizer = (torch.optim.AdamW if way == "adamw" else torch.optim.SGD)(model.parameters(), 1e-5)
     if way == "one_byte":
-        attach(model, OneByteConfig().build(), StackedWorld(1)).follow(optimizer)
+        attach(model, OneByteConfig().build(), StackedWorld(1)).register_optimizer(optimizer)
     CLEAR.write_text("5")  # forgets the maximum so far
     for _ in range(3):
         if way == "inference":

@@ -60,7 +60,7 @@ class SideBySide:
         strategy.context.total_steps = self._config.training.steps
         own = self.replicas.x[world.size * number : world.size * (number + 1)]
         strategy.begin(own, self.replicas.layout, world, self._config.training.seed)
-        strategy.follow(self._optimizer)
+        strategy.register_optimizer(self._optimizer)
         return strategy
 
     def compile(self) -> None:

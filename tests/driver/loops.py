@@ -59,7 +59,7 @@ def attached(model, optimizer, name, **settings):
     """The driver at work as under ``disttrain.attach``."""
     strategy = strategies[name](**SETTINGS.get(name, {}) | settings).build()
     exchange = attach(model, strategy, TorchWorld(), uneven=True)
-    exchange.follow(optimizer, sees_overflow=False)
+    exchange.register_optimizer(optimizer, sees_overflow=False)
     return exchange
 
 

@@ -82,7 +82,7 @@ def wrapped():
     module = small_model()
     inner, outer = plain_sgd(module.parameters()), Lookahead(module.parameters(), lr=0.0)
     exchange = attach(module, strategies["local_sgd"](**ROUNDS).build(), TorchWorld(), uneven=True)
-    exchange.follow(inner, wrappers=[outer])
+    exchange.register_optimizer(inner, wrappers=[outer])
     for step in range(22):
         loss(module, step).backward()
         if step == 0:

@@ -43,7 +43,7 @@ def rates(scheduler, multiplier):
     module = nn.Linear(1, 1, bias=False).double()
     optimizer, used, recorded = torch.optim.SGD(module.parameters(), 0.5), [], []
     exchange = attach(module, Strategy(), StackedWorld(1))
-    exchange.follow(optimizer, multiplier)
+    exchange.register_optimizer(optimizer, multiplier)
     change = SCHEDULERS[scheduler](optimizer)
     for _ in range(STEPS):
         before, module.weight.grad = module.weight.item(), torch.ones_like(module.weight)

@@ -188,7 +188,7 @@ def tells_loss_and_speed(world, late):
         status.step(step, float(world.rank), stop_requested=world.rank == 1 and step >= 20)
         if status.stop:
             break
-    status.settle()
+    status.flush()
     strategy.settle()
     works = {worker: total.work for worker, total in status.balancer.totals.items()}
     return step, [each for each in sent if each[0] > 2], works, status.metrics.get("mean_loss") or status.take_loss()

@@ -58,7 +58,7 @@ def even(uneven):
     module, world = small_model(), TorchWorld()
     optimizer = adamw(module.parameters())
     exchange = attach(module, strategies["thin_link"](**SETTINGS["thin_link"], delay=0).build(), world, uneven=uneven)
-    exchange.follow(optimizer)
+    exchange.register_optimizer(optimizer)
     before = world.traffic.state()
     train(module, optimizer, range(11))
     exchange.catch_up()

@@ -192,7 +192,7 @@ def in_a_subclass():
     optimizer = adamw(model.parameters())
     strategy = Reading(QuantizedConfig())
     exchange = attach(model, strategy, TorchWorld())
-    exchange.follow(optimizer)
+    exchange.register_optimizer(optimizer)
     train(model, optimizer, range(2))
     assert torch.equal(joined(view for _, view in strategy.layout.named(strategy.seen[0])), flat(exchange.finish()))
 

@@ -61,7 +61,7 @@ def objects_after(site, last_round):
     while site.world.log.last.number < last_round:
         site.make_step()
         site.exchange.validated(1.0, 10)
-    site.exchange.attached.settle()
+    site.exchange.attached.flush()
     gc.collect()
     return Counter([type(each).__name__ for each in gc.get_objects()])
 

@@ -88,7 +88,7 @@ def on_unlike_machines(world):
             if resumed:
                 optimizer.load_state_dict(built(Muon, ns_dtype="bfloat16")[1].state_dict())
             attached = attach(module, strategies["local"]().build(), world)
-            attached.follow(optimizer)
+            attached.register_optimizer(optimizer)
         stepped(module, optimizer)
         stepped(module, optimizer)
         attached.detach()

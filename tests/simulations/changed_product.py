@@ -50,8 +50,8 @@ def nobody_holds_a_jobs_arguments():
 
 
 def nobody_takes_a_result_back():
-    assert callable(SideStream.take_back)
-    SideStream.take_back = lambda stream: None
+    assert callable(SideStream.wait_for_the_caller)
+    SideStream.wait_for_the_caller = lambda stream: None
 
 
 def the_proof_does_not_wait_for_fsdp():

@@ -51,7 +51,7 @@ def attached(world, strategy=None, optimizer=torch.optim.SGD, lr=0.1, module=Non
     """A strategy at work on a module and its optimizer."""
     module = module or small_model()
     found = attach(module, strategy or DDPConfig().build(), world)
-    found.follow(optimizer(module.parameters(), lr), **options)
+    found.register_optimizer(optimizer(module.parameters(), lr), **options)
     return found
 
 

@@ -52,7 +52,7 @@ def train(model, optimizer, rank, steps=range(STEPS)):
 def attached(world, strategy):
     module = small_model()
     found = attach(module, strategy, world)
-    found.follow(torch.optim.SGD(module.parameters(), 0.1, momentum=0.5))
+    found.register_optimizer(torch.optim.SGD(module.parameters(), 0.1, momentum=0.5))
     return module, found.model, found.optimizer
 
 
@@ -100,7 +100,7 @@ def compress(ddp, compressor, feedback=None, scaler=None, **settings):
     strategy = compressed(compressor, feedback, **settings)
     strategy.context.loss_scale = None if scaler is None else scaler.get_scale
     found = attach(ddp, strategy, TorchWorld(ddp.process_group))
-    found.follow(torch.optim.SGD(ddp.parameters(), 0.1, momentum=0.5))
+    found.register_optimizer(torch.optim.SGD(ddp.parameters(), 0.1, momentum=0.5))
     return found
 
 
@@ -169,7 +169,7 @@ def one_bad_gradient(world, feedback, reducer):
     strategy = compressed(TOP, feedback, reducer)
     module = small_model()
     found = attach(module, strategy, world)
-    found.follow(torch.optim.SGD(module.parameters(), 0.1, momentum=0.5))
+    found.register_optimizer(torch.optim.SGD(module.parameters(), 0.1, momentum=0.5))
     model, optimizer = found.model, found.optimizer
     train(model, optimizer, world.rank, range(3))
     before = flat(module), copy.deepcopy(strategy.shared | strategy.local)
@@ -212,7 +212,7 @@ def sends_with_unused(world):
     module, strategy = Branches(), compressed(TopK(ratio=0.1), EF14(), "gather", find_unused_parameters=True)
     attached = attach(module, strategy, world)
     model, optimizer = attached.model, torch.optim.SGD(module.parameters(), 1.0)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     start, total = module.odd.weight.detach().clone(), torch.zeros(3, 16)
     for step in range(9):
         expert = [0, 1, world.rank][step % 3]  # nobody, everybody, or one worker uses the odd one

@@ -23,7 +23,7 @@ def growth(world, strategy):
     module = build_model()
     attached = attach(module, strategy, world)
     model, optimizer, held = attached.model, torch.optim.SGD(module.parameters(), 0.1), []
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     for step in range(1, 31):
         model(torch.ones(1, 16)).square().mean().backward()
         optimizer.step()

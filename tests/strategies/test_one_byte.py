@@ -35,7 +35,7 @@ class Worker:
         self.strategy, self.rank = OneByteConfig().build(), world.rank
         self.attached = attach(self.module, self.strategy, world, seed)
         self.optimizer = torch.optim.SGD([p for p in self.module.parameters() if p.requires_grad], lr)
-        self.attached.follow(self.optimizer, schedule)
+        self.attached.register_optimizer(self.optimizer, schedule)
 
     def loss(self, step):
         inputs = torch.randn(16, 6, generator=torch.Generator().manual_seed(1000 * step + self.rank))
@@ -106,7 +106,7 @@ def begun(sizes, workers=1, **settings):
 @pytest.mark.slow
 def test_steps_follow_the_gradient_on_average():
     strategy, slope = begun([3, 5]), torch.arange(1.0, 17).repeat(2)
-    strategy.follow(torch.optim.SGD([torch.zeros(1)], lr=1e-4))
+    strategy.register_optimizer(torch.optim.SGD([torch.zeros(1)], lr=1e-4))
     for _ in range(4000):
         strategy.probe(lambda: strategy.x @ slope)
         assert strategy.before_step()
@@ -178,9 +178,9 @@ def test_optimizers_that_need_gradients_are_refused():
     strategy, parameters = begun([4]), [nn.Parameter(torch.zeros(4))]
     for optimizer in (torch.optim.AdamW(parameters), torch.optim.SGD(parameters, 0.1, momentum=0.9)):
         with pytest.raises(ValueError, match=r"set optimizer\.name=sgd, with momentum=0"):
-            strategy.follow(optimizer)
+            strategy.register_optimizer(optimizer)
     with pytest.raises(ValueError, match="the same learning rate"):
-        strategy.follow(torch.optim.SGD([{"params": parameters}, {"params": [torch.zeros(1)], "lr": 1.0}], 0.1))
+        strategy.register_optimizer(torch.optim.SGD([{"params": parameters}, {"params": [torch.zeros(1)], "lr": 1.0}], 0.1))
 
 
 def test_a_single_process_learns_through_attach():
@@ -213,7 +213,7 @@ def test_adapters_of_a_frozen_language_model_learn():
     model, strategy = get_peft_model(base, LoraConfig(r=4, target_modules=["v_proj", "down_proj"])), OneByteConfig().build()
     attached = attach(model, strategy, StackedWorld(1))
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.1)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     text = torch.arange(17).repeat(8, 1) % 5 + torch.arange(8)[:, None]
     losses = [float(optimizer.step(lambda: NextToken()(model, text[:, :-1], text[:, 1:]))) for _ in range(100)]
     assert sum(losses[-10:]) < sum(losses[:10]) - 0.5

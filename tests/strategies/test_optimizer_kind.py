@@ -121,7 +121,7 @@ def test_a_run_whose_kind_was_guessed_goes_on_with_the_right_one_and_refines_onl
         module = nn.Linear(8, 8, bias=False)
         config = ThinLinkConfig(period=4, fragments=2, refines_steps=True, **settings)
         result = attach(module, config.build(), StackedWorld(1))
-        result.follow(kind(module.parameters()))
+        result.register_optimizer(kind(module.parameters()))
         return result
 
     state = attached(optimizer_kind=guessed).state_dict() | {"format": 7}

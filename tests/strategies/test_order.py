@@ -52,7 +52,7 @@ def train(world, steps, runs):
     ddp = DistributedDataParallel(module, bucket_cap_mb=SMALL_BUCKETS) if runs.reduces_gradients else module
     attached = attach(ddp, runs, world)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     attached.balancer.begin("equal")
     attached.status.start_logging(10, steps, 0)
     for step in range(1, steps + 1):

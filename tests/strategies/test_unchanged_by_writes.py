@@ -23,7 +23,7 @@ def trained(world, name, options, constraint):
     before = layer.weight.detach().clone()
     optimizer = torch.optim.AdamW(layer.parameters(), lr=0.01, weight_decay=0.1)
     attached = attach(layer, strategies[name](**options).build(), world, uneven=True)  # as for a script
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     data = torch.Generator().manual_seed(world.rank)
     for step in range(STEPS):
         inputs = torch.randn(8, 40, generator=data)

@@ -200,7 +200,7 @@ def padding_and_rare_tokens(world):
         table = nn.Embedding(24, 5, padding_idx=0)
         before, optimizer = table.weight.detach().clone(), torch.optim.Adam(table.parameters(), lr=0.01)
         attached = attach(table, strategies[name](**options).build(), world)
-        attached.follow(optimizer)
+        attached.register_optimizer(optimizer)
         for _ in range(10):
             (attached.model(torch.tensor([0, *range(1 + world.rank, 20, 3)])) - 5).square().sum().backward()
             optimizer.step()

@@ -21,7 +21,7 @@ class Trained:
         self.module = build_model()
         attached = attach(self.module, self.strategy, world)
         self.model, self.optimizer = attached.model, torch.optim.AdamW(self.module.parameters(), lr=0.02)
-        attached.follow(self.optimizer)
+        attached.register_optimizer(self.optimizer)
         self.module = attached.module
         self.state = TrainingState(attached, world.rank)
 

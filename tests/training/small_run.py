@@ -7,7 +7,6 @@ from disttrain.config import load_config
 from disttrain.core.hashes import sha256_of
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.worker.session import Session
-from disttrain.training.worker.settling import settle
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
 
@@ -33,7 +32,7 @@ def write_config(folder: Path) -> Path:
 def train(config, directory, *overrides, before_fit=None):
     """Train in this worker, under torchrun's variables; returns this worker's own weights' digest and the summary."""
     loaded = load_config(config, [f"run.directory={directory}", *overrides])
-    session = Session(loaded.config, RankInfo.from_environment(), StopRequest(), settle)
+    session = Session(loaded.config, RankInfo.from_environment(), StopRequest(), resolve)
     if before_fit is not None:
         before_fit(session)
     summary = fit(session)

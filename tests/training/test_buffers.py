@@ -7,7 +7,7 @@ from torch import nn
 from disttrain.config.batches import expect_samples
 from disttrain.config.schema import TrainingConfig
 from disttrain.core.errors import UserError
-from disttrain.driver.model_state.buffers import RECALIBRATION_BATCHES, settle_buffers
+from disttrain.driver.model_state.buffers import RECALIBRATION_BATCHES, finalize_buffers
 from disttrain.worlds import StackedWorld
 
 WORKERS = 3
@@ -34,7 +34,7 @@ def rows_of(module):
 
 
 def settled(module, policy, inputs=()):
-    settle_buffers(policy, module, rows_of(module), StackedWorld(WORKERS), iter(inputs))
+    finalize_buffers(policy, module, rows_of(module), StackedWorld(WORKERS), iter(inputs))
     return module
 
 

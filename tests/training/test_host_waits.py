@@ -47,7 +47,7 @@ def test_a_step_waits_once(gpu, name):
     module, strategy = build_model().to("cuda"), LocalConfig().build()
     optimizer = optimizers[name]().build(module)
     attached = attach(module, strategy, StackedWorld(1))
-    attached.follow(optimizer, clip_norm=1.0)
+    attached.register_optimizer(optimizer, clip_norm=1.0)
     status = attached.status
     status.start_logging(log_every=1000, last_step=1000, step=0)
     for step in range(1, 13):  # soap renews its bases in every tenth update

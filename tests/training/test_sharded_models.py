@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def watched(config, folder, runs):
     """Returns for each run whether frozen and trained parameters are DTensors, and whether blocks are computed again."""
-    seen, follow = [], Attachment.follow
+    seen, follow = [], Attachment.register_optimizer
 
     def look_and_follow(attached, *arguments, **options):
         reshard(attached.module)
@@ -29,7 +29,7 @@ def watched(config, folder, runs):
         seen.append((kinds, any(map(is_recomputed, attached.module.modules()))))
         return follow(attached, *arguments, **options)
 
-    with patch.object(Attachment, "follow", look_and_follow):
+    with patch.object(Attachment, "register_optimizer", look_and_follow):
         succeed([in_turn(config, folder, runs)])
     return seen
 

@@ -224,7 +224,7 @@ def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
 def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
     """Loads the config, and makes all checks that are possible before a worker process starts."""
     from disttrain.config import load_config
-    from disttrain.training.worker.settling import check_files
+    from disttrain.training.worker.resolving import check_files
 
     loaded = load_config(path, overrides)
     loaded.config.check_world(loaded.config.workers_of(workers))

@@ -61,7 +61,7 @@ from disttrain.strategies.roles import ForwardOnly
 from disttrain.strategies.thin_link.config import ThinLinkConfig
 from disttrain.strategies.thin_link.defaults import has_adapters
 from disttrain.tasks.models.four_bits import num_parameters
-from disttrain.training.worker.settling import check_files
+from disttrain.training.worker.resolving import check_files
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import own_gpu, start_cpu
 from disttrain.worlds.world import CPU

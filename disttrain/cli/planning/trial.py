@@ -50,7 +50,7 @@ class Trial:
             optimizer = config.optimizer.build(module)
             config.optimizer.share(optimizer, StackedWorld(1), replicated=True)
             self.attached = attach(module, LocalConfig().build(), StackedWorld(1))
-            self.attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
+            self.attached.register_optimizer(optimizer, config.lr_multiplier, training.clip_norm)
         self._passes, self.autocast = training.gradient_accumulation, partial(training.autocast, device.type)
 
     def step(self) -> None:

@@ -160,7 +160,7 @@ def _train_with_sgd(name: str, device: torch.device) -> Tensor:
     strategy.context.total_steps = 12
     attached = attach_strategy(module, strategy, TorchWorld(device=device))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.05)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     for step in range(strategy.context.total_steps):
         make_step(attached.model, optimizer, 2 * step + strategy.world.rank)
     return problem.weights_of(attached.finish())

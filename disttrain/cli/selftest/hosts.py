@@ -54,7 +54,7 @@ def _whole(name: str, module: nn.Module, **settings: Any) -> Begun:
     world = TorchWorld(device=next(module.parameters()).device)
     attached = attach_strategy(module, strategies[name].model_validate(settings).build(), world)
     optimizer = torch.optim.AdamW(module.parameters(), lr=3e-3)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     return Begun(attached.model, optimizer, attached.finish)
 
 

@@ -36,9 +36,9 @@ class ChosenRoute(Route):
         self._chosen: Strategy | None = None
         self._present = usual
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         self._loop = loop
-        self._usual.follow(loop)
+        self._usual.bind(loop)
         self.prepare()
 
     def prepare(self) -> None:
@@ -50,7 +50,7 @@ class ChosenRoute(Route):
         self._present = self._usual
         if chosen is not None:
             self._present = self._build(chosen, self._hooks)
-            self._present.follow(self._loop)
+            self._present.bind(self._loop)
 
     def on_new_optimizer(self) -> None:
         self._usual.on_new_optimizer()
@@ -98,8 +98,8 @@ class ChosenRoute(Route):
     def after_step(self) -> None:
         self._present.after_step()
 
-    def take_back(self) -> None:
-        self._present.take_back()
+    def restore_weights(self) -> None:
+        self._present.restore_weights()
 
     def before_the_end(self) -> None:
         self._present.before_the_end()
@@ -113,5 +113,5 @@ class ChosenRoute(Route):
     def before_saving(self) -> None:
         self._present.before_saving()
 
-    def settle(self) -> None:
-        self._present.settle()
+    def flush(self) -> None:
+        self._present.flush()

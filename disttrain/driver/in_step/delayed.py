@@ -43,9 +43,9 @@ class DelayedRoute(Route):
             trained = [parameter for parameter in parameters if parameter.requires_grad]
             self._late_sending = LateSending(strategy, modules, trained, undo)
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         self._loop = loop
-        self._in_step.follow(loop)
+        self._in_step.bind(loop)
         world = self._strategy.world
         if world.size > 1 and not self._strategy.context.knows_the_loop:  # such a loop may omit steps
             trained = [p for group in loop.optimizer.param_groups for p in group["params"] if p.requires_grad]
@@ -85,8 +85,8 @@ class DelayedRoute(Route):
     def after_step(self) -> None:
         self._trials.after_step(self._loop.optimizer, self._loop.own_clipping_factor())
 
-    def take_back(self) -> None:
-        self._trials.take_back()
+    def restore_weights(self) -> None:
+        self._trials.restore_weights()
 
     def expect_waiting(self) -> None:
         if self._common_steps is not None:
@@ -105,8 +105,8 @@ class DelayedRoute(Route):
         if self._common_steps is not None:
             self._common_steps.before_saving()
 
-    def settle(self) -> None:
-        self._trials.settle()
+    def flush(self) -> None:
+        self._trials.flush()
 
     def state(self) -> dict[str, Any]:
         return self._trials.state() | ({"loops_bound": self.loops_bound} if self.loops_bound < math.inf else {})

@@ -59,7 +59,7 @@ class LoopsClipping:
         if call.versions == _versions_of(parameters):
             self._call = call
 
-    def take_back(self) -> float:
+    def undo(self) -> float:
         """Undoes the loop's clipping, and returns its bound; infinity if there was none, or the gradients have changed since."""
         call = self._call
         self._call = None

@@ -59,7 +59,7 @@ class StepRoute(Route):
         self._bounds: Lane | None = None  # on which fixed workers agree on the bound of their loops' clipping
         self._bound = math.inf
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         self._loop = loop
         strategy = self._strategy
         world = strategy.world
@@ -72,7 +72,7 @@ class StepRoute(Route):
 
     def before_step(self) -> None:
         if self._clipping is not None:
-            self._bound = self._clipping.take_back()
+            self._bound = self._clipping.undo()
 
     @property
     def loops_bound(self) -> float:

@@ -120,9 +120,9 @@ class TrialSteps:
         self._unchecked: _Writes | None = None
 
         self._watch_passes_of([module])
-        take_back = UncopiedHook(lambda *_: self.take_back())  # a forward pass may have had no step
-        undo.callback(module.register_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
-        undo.callback(module.register_load_state_dict_pre_hook(take_back).remove)  # type: ignore[no-untyped-call]
+        restore_weights = UncopiedHook(lambda *_: self.restore_weights())  # a forward pass may have had no step
+        undo.callback(module.register_state_dict_pre_hook(restore_weights).remove)  # type: ignore[no-untyped-call]
+        undo.callback(module.register_load_state_dict_pre_hook(restore_weights).remove)  # type: ignore[no-untyped-call]
         undo.callback(self._end_passes)
 
     def _watch_passes_of(self, modules: Iterable[nn.Module]) -> None:
@@ -176,7 +176,7 @@ class TrialSteps:
         if weights:
             torch._foreach_add_(list(weights.values()), [steps[name].to(weight.device) for name, weight in weights.items()])
 
-    def take_back(self) -> None:
+    def restore_weights(self) -> None:
         """Gives the module the common weights again. Raises a UserError if that loses a write."""
         if self._passes is not None:
             self._end_passes()
@@ -285,7 +285,7 @@ class TrialSteps:
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Moves the trial step into the strategy's state. Here it is there already."""
 
     def state(self) -> dict[str, Any]:

@@ -141,7 +141,7 @@ class BufferRounds:
         self._buffers.forget()
         return bool(merged.any())
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Waits for the answers in flight, so that none is left when the process ends."""
         if self._answers is not None:
             self._answers.wait()

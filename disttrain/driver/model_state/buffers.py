@@ -97,7 +97,7 @@ class RunningStatistics:
 
 
 @torch.no_grad()
-def settle_buffers(
+def finalize_buffers(
     policy: Policy,
     module: nn.Module,
     rows: Mapping[str, Tensor] | None,

@@ -30,7 +30,7 @@ from disttrain.driver.model_state.constraints import Constraints, block_sums, wr
 from disttrain.driver.model_state.copies import OptimizerCopies, merge_copies
 from disttrain.driver.model_state.loading import LoadWatch, Overwrites, Written, sampled_indices, written_result
 from disttrain.driver.model_state.state_dicts import keep_writes
-from disttrain.driver.model_state.weights import ModelWeights, Take
+from disttrain.driver.model_state.weights import ModelWeights, Overwrite
 from disttrain.driver.model_state.whole import WholeWeights
 from disttrain.driver.roll_call import RollCall
 from disttrain.strategies.base import Strategy, buffer_policy
@@ -312,8 +312,8 @@ class WeightsInVector(WholeWeights):
         if self._trains_apart:
             self._finish_the_strategy()
 
-    def _take_in(self, new: Collection[str]) -> None:
-        super()._take_in(new)
+    def _add_parameters(self, new: Collection[str]) -> None:
+        super()._add_parameters(new)
         self._constraints = Constraints(self.strategy)
 
     # --- the end -------------------------------------------------------------------------------------------------------------
@@ -323,7 +323,7 @@ class WeightsInVector(WholeWeights):
             self._roll_call.catch_up(steps, skip_step)
 
     @torch.no_grad()
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+    def merge(self, catch_up: Callable[[], None], overwrite_weights: Overwrite) -> None:
         """Gives the parameters and their copies the result, after ``catch_up`` has waited for workers that still train."""
         if self._roll_call is None:
             self._finish_the_strategy()
@@ -347,7 +347,7 @@ class WeightsInVector(WholeWeights):
             result = self.vector.x
         self._go_on_from(result)
 
-    def merge_in_a_step(self, take: Take) -> None:
+    def merge_in_a_step(self, overwrite_weights: Overwrite) -> None:
         self._finish_the_strategy()
         self._go_on_from(self.vector.x)
 

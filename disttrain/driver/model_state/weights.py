@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.buffers import finalize_buffers
 from disttrain.driver.model_state.copies import merge_average
 from disttrain.strategies.base import Strategy, buffer_policy
 from disttrain.worlds.world import CPU, World
@@ -22,8 +22,8 @@ LOADED_IN_THE_MIDDLE = (
 )
 NO_MORE_PARAMETERS = "an elastic run cannot train more parameters later: let all of them require gradients from the start"
 
-Take = Callable[[Callable[[], Tensor]], None]
-"""The driver's ``take``, which writes a vector into the parameters."""
+Overwrite = Callable[[Callable[[], Tensor]], None]
+"""The driver's ``overwrite_weights``, which writes a vector into the parameters."""
 
 
 class ModelWeights:
@@ -51,7 +51,7 @@ class ModelWeights:
         self.ignored: Sequence[Tensor] = ()
         self.undo = ExitStack()
 
-    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+    def register_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
         """Begins to watch the ``optimizer``, and ``wrappers`` around it that may keep copies of the weights."""
         self.optimizer = optimizer
 
@@ -169,20 +169,20 @@ class ModelWeights:
     def catch_up(self, steps: Callable[[], int], skip_step: Callable[[], None]) -> None:
         """Makes steps without gradients by ``skip_step``, until all workers have ended. ``steps`` counts the steps so far."""
 
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+    def merge(self, catch_up: Callable[[], None], overwrite_weights: Overwrite) -> None:
         """Gives the parameters the result: the strategy's, or weights that the script has loaded after its last step."""
         with self.keeping_loaded_weights():
-            take(self.strategy.finish)
+            overwrite_weights(self.strategy.finish)
 
-    def merge_in_a_step(self, take: Take) -> None:
+    def merge_in_a_step(self, overwrite_weights: Overwrite) -> None:
         """Gives the parameters and their copies the strategy's result, from which training may go on. All must call it."""
-        self._take_result(take)
+        self._write_result(overwrite_weights)
         with self.live():
             self.strategy.restart(self.strategy.x)
         self.merge_copies(self.world)
 
-    def _take_result(self, take: Take) -> None:
-        take(self.strategy.finish)
+    def _write_result(self, overwrite_weights: Overwrite) -> None:
+        overwrite_weights(self.strategy.finish)
 
     def undo_drift(self) -> None:
         """Gives replicas worker 0's parameters, if they differ."""
@@ -190,7 +190,7 @@ class ModelWeights:
     def merge_buffers(self) -> None:
         """Gives all workers the same buffers, at the end."""
         own = {name: buffer[None] for name, buffer in self.module.named_buffers()}
-        settle_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
+        finalize_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
 
     def merge_copies(self, world: World, average: bool = True) -> None:
         """Gives the copies of the weights their mean over the workers of ``world``, or else the first worker's values."""
@@ -204,12 +204,12 @@ class ModelWeights:
         with self.live():
             return self.strategy.x.to(CPU, copy=True)
 
-    def put_back(self, copy: Tensor, take: Take) -> None:
-        take(lambda: copy)
+    def put_back(self, copy: Tensor, overwrite_weights: Overwrite) -> None:
+        overwrite_weights(lambda: copy)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
-    def settling(self) -> AbstractContextManager[None]:
+    def flushing(self) -> AbstractContextManager[None]:
         """Context in which the strategy brings its exchanges in flight into its state."""
         return nullcontext()
 

@@ -20,7 +20,7 @@ from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.core.parameters import CONVERTED_LATE, Layout, move
 from disttrain.core.versions import migration
-from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.buffers import finalize_buffers
 from disttrain.driver.model_state.fused_strides import match_strides
 from disttrain.driver.model_state.state_dicts import preserving_state_dicts
 from disttrain.driver.model_state.weights import ModelWeights
@@ -95,8 +95,8 @@ class WholeWeights(ModelWeights):
     def _describe_the_vector(self, strategy: Strategy) -> None:
         """Tells the strategy which parameters are no views of its vector. Here it does not ask."""
 
-    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
-        super().follow(optimizer, wrappers)
+    def register_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().register_optimizer(optimizer, wrappers)
         self._optimizers = [optimizer, *wrappers]
         self._members = [member for each in self._optimizers for member in members_of(each)]
         self._num_first_groups = len(optimizer.param_groups)
@@ -169,7 +169,7 @@ class WholeWeights(ModelWeights):
         admit_more({**self.parameters, **new})
         if self.strategy.lockstep:
             make_equal({name: parameter.detach() for name, parameter in new.items()}, self.world, what="new parameters")
-        self._take_in(new.keys())
+        self._add_parameters(new.keys())
         if step and logs_for_host(self.world):  # 0 is before training
             numel = sum(parameter.numel() for parameter in new.values())
             logger.info(f"from step {step} on, {numel:,} more weights are trained and exchanged, first {next(iter(new))}")
@@ -183,15 +183,15 @@ class WholeWeights(ModelWeights):
         ignored = {id(parameter) for parameter in self.ignored}
         return {name: p for name, p in named_parameters(self.module, self.optimizer).items() if id(p) not in ignored}
 
-    def _take_in(self, new: Collection[str]) -> None:
+    def _add_parameters(self, new: Collection[str]) -> None:
         """Lets the strategy go on with the ``new`` parameters too, in the module's order."""
         self.parameters = {name: p for name, p in self._named().items() if name in new or id(p) in self._trained_ids}
         x, layout = self._lay_out(self.parameters)
         self._describe_the_vector(self.strategy)
         self._watch()
-        self._drift.follow(self.parameters)
+        self._drift.watch(self.parameters)
         self.strategy.widen(x, layout)
-        self.strategy.follow(self.optimizer)
+        self.strategy.register_optimizer(self.optimizer)
 
     # --- exporting and ending ------------------------------------------------------------------------------------------------
 
@@ -205,7 +205,7 @@ class WholeWeights(ModelWeights):
 
     def merge_buffers(self) -> None:
         own = {name: buffer[None] for name, buffer in self.module.named_buffers() if name not in self._ignored_names}
-        settle_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
+        finalize_buffers(buffer_policy(self.strategy), self.module, own, self.world, None, on_all=True)
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class WholeWeights(ModelWeights):
         for name in new:
             named[name].requires_grad_(saved["trained"][name])
         if new:
-            self._take_in(new)
+            self._add_parameters(new)
         return bool(new)
 
     def as_reals(self, states: Mapping[str, Tensor]) -> dict[str, Tensor]:

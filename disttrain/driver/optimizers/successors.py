@@ -55,7 +55,7 @@ class Successors:
         self._is_in_a_step = False  # the followed optimizer may step others inside its own step
         watch_steps(self._before_step, self._after_step, undo)
 
-    def note_followed(self, members: Sequence[Optimizer]) -> None:
+    def note_attached(self, members: Sequence[Optimizer]) -> None:
         self._members = members
         self._known |= members
 

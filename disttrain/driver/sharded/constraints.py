@@ -10,7 +10,7 @@ from disttrain.core.batching import in_batches
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.core.parameters import ParameterSlice, lay_out
 from disttrain.driver.model_state.constraints import Constraints, means_of
-from disttrain.driver.model_state.weights import Take
+from disttrain.driver.model_state.weights import Overwrite
 from disttrain.driver.sharded.owners import MOVED_ENTRIES
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
@@ -35,13 +35,13 @@ class ShardConstraints(Constraints):
     def _by_parameter(self, blocks: Tensor) -> Tensor:
         return self._strategy.world.shard_group.max(blocks.int()).bool()
 
-    def finish_in_shards(self, take: Take, moving: Callable[[], AbstractContextManager[None]]) -> None:
+    def finish_in_shards(self, overwrite_weights: Overwrite, moving: Callable[[], AbstractContextManager[None]]) -> None:
         """Gives the shards the result of :meth:`finish`. It writes the means inside ``moving``. All processes must call it."""
         lane = rounds_of(self._strategy).merge_lane
         trained = self._trained
         written = [] if lane is None else self._written_lately(lane, lay_out(list(trained.items())).params)
         held = {param.name: trained[param.name].detach().clone() for param in written}
-        take(self._strategy.finish)
+        overwrite_weights(self._strategy.finish)
         if lane is None or not written:
             return
         # An elastic run may have sites with whole models, and these send all such parameters in one message.

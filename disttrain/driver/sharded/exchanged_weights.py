@@ -31,7 +31,7 @@ from disttrain.core.versions import ATTACH_STATE, migration
 from disttrain.driver.model_state.constraints import write_lifetime_steps
 from disttrain.driver.model_state.copies import OptimizerCopies, merge_copies
 from disttrain.driver.model_state.loading import Written
-from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Take
+from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, Overwrite
 from disttrain.driver.roll_call import RollCall
 from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.delegated_state import StateWithADelegate
@@ -109,8 +109,8 @@ class ExchangedWeights(ShardedWeights):
             self.close()  # the script may go on with FSDP's own all-reduce
             raise
 
-    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
-        super().follow(optimizer, wrappers)
+    def register_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().register_optimizer(optimizer, wrappers)
         members = [member for each in (optimizer, *wrappers) for member in members_of(each)]
         self._copies = OptimizerCopies([] if self.strategy.replicated else members, ShardVector(self.model), self.shard_group)
         if isinstance(self.part, ShardedPart):
@@ -253,7 +253,7 @@ class ExchangedWeights(ShardedWeights):
         if self._written_in_the_group():
             self._writes.set_aside()
         yield
-        self._writes.take_back()  # restores that copy, if there is one
+        self._writes.restore_copy()  # restores that copy, if there is one
 
     def _written_in_the_group(self) -> Written:
         """Returns how the script has replaced weights in any process since the last step. ``Written.NOTHING`` is false."""
@@ -275,7 +275,7 @@ class ExchangedWeights(ShardedWeights):
             yield
 
     @torch.no_grad()
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+    def merge(self, catch_up: Callable[[], None], overwrite_weights: Overwrite) -> None:
         """Ends with the strategy's result, or with loaded weights if all shard groups have the same.
 
         Shard groups compare loaded weights by their hashes, and never send them. If these differ, that is an error after
@@ -287,11 +287,11 @@ class ExchangedWeights(ShardedWeights):
             self._writes.set_aside()
             digest = self._hash_of_the_model()
         catch_up()
-        self._take_result(take)
+        self._write_result(overwrite_weights)
         world = self.world
         reports = world.exchange_metadata({"written": int(written), "hash": digest})
         agree = len({report["hash"] for report in reports}) == 1
-        self._writes.take_back(is_wanted=agree or written == Written.LOADED)
+        self._writes.restore_copy(is_wanted=agree or written == Written.LOADED)
         if any(report["written"] == Written.LOADED for report in reports):
             result = {"the weights that were loaded after the last step": digest}
             refuse_differences(world, "result", result, "Load the same in all workers, or call finish() first")
@@ -303,12 +303,12 @@ class ExchangedWeights(ShardedWeights):
             if rounds_of(self.strategy).ends_merged:
                 self.merge_copies(world)
 
-    def _take_result(self, take: Take) -> None:
+    def _write_result(self, overwrite_weights: Overwrite) -> None:
         """Finishes the strategy's exchanges, and writes its result into the shards, within the script's bounds and masks."""
         if self._watches_for_writes:
-            self._constraints.finish_in_shards(take, self._moving)
+            self._constraints.finish_in_shards(overwrite_weights, self._moving)
         else:
-            take(self.strategy.finish)
+            overwrite_weights(self.strategy.finish)
 
     @contextmanager
     def _moving(self) -> Iterator[None]:
@@ -345,7 +345,7 @@ class ExchangedWeights(ShardedWeights):
         assert isinstance(self._state, DividedState)
         return self._state
 
-    def settling(self) -> AbstractContextManager[None]:
+    def flushing(self) -> AbstractContextManager[None]:
         return self.live()
 
     # The checkpoints of a run with a config call the next four methods, which `weights.py` describes. Most of the state is saved

@@ -50,7 +50,7 @@ class ShardedTrialSteps(TrialStepsOfShards):
         self._part.to_shards(self._late.trial, self._shard_buffer)
         super()._write_trial_step(optimizer, factor, common)
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Moves the trial step into the strategy's state, for a checkpoint."""
         self._part.to_owners(self._shard_buffer, self._late.trial)
 

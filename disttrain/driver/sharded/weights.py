@@ -18,7 +18,7 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.parameters import lay_out
 from disttrain.driver.model_state.buffers import merge_buffers
-from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS, ModelWeights, Take
+from disttrain.driver.model_state.weights import NO_MORE_PARAMETERS, ModelWeights, Overwrite
 from disttrain.driver.sharded.state import SavedStates
 from disttrain.routes.fsdp2.model import ShardedModel
 from disttrain.strategies.base import Strategy, buffer_policy
@@ -83,7 +83,7 @@ class ShardedWeights(ModelWeights):
     def copy(self) -> Tensor:
         return self.model.copy()
 
-    def put_back(self, copy: Tensor, take: Take) -> None:
+    def put_back(self, copy: Tensor, overwrite_weights: Overwrite) -> None:
         self.model.put_back(copy)
 
     # --- buffers -----------------------------------------------------------------------------------------------------

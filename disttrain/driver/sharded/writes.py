@@ -72,10 +72,10 @@ class ShardWrites:
         return Written.IN_PLACE if self._overwrites.is_a_load() else Written.NOTHING
 
     def set_aside(self) -> None:
-        """Keeps a copy of the shards in the host's memory, for :meth:`take_back`."""
+        """Keeps a copy of the shards in the host's memory, for :meth:`restore_copy`."""
         self._stashed = self._copy()
 
-    def take_back(self, is_wanted: bool = True) -> None:
+    def restore_copy(self, is_wanted: bool = True) -> None:
         """Drops the copy of :meth:`set_aside`. If it ``is_wanted``, the shards get its values first."""
         stashed = self._stashed
         self._stashed = []

@@ -8,7 +8,7 @@ from disttrain.core.log import logger
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.counters import InterfaceCounter
-from disttrain.driver.model_state.buffers import settle_buffers
+from disttrain.driver.model_state.buffers import finalize_buffers
 from disttrain.elastic_runs.driver.attachment import ElasticAttachment
 from disttrain.elastic_runs.driver.member import ElasticMember
 from disttrain.elastic_runs.driver.worker import ElasticWorker, Extras
@@ -68,12 +68,12 @@ class ElasticAccount(Account):
     def is_cut_off(self) -> bool:
         return self.elastic.ask(lambda member: member.log.is_cut_off)
 
-    def settle_buffers(self, batches: Iterator[Any] | None = None) -> None:
+    def finalize_buffers(self, batches: Iterator[Any] | None = None) -> None:
         """Gives all sites the final buffers, as any may save. The model is then complete, so a private run's owner gets it."""
         module = self.attached.module
         policy = buffer_policy(self.attached.strategy)
         is_trusted = self.member is None or self.member.is_trusted
-        self.world.once(lambda world: settle_buffers(policy, module, None, world, batches, on_all=True, is_trusted=is_trusted))
+        self.world.once(lambda world: finalize_buffers(policy, module, None, world, batches, on_all=True, is_trusted=is_trusted))
         if self.world.is_private:
             self.elastic.hand_over_the_result()
 

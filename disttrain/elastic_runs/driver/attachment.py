@@ -67,7 +67,7 @@ class ElasticAttachment(Attachment):
     def _exchange_and_count(self, has_gradients: bool, overflow: Tensor | float) -> bool:
         """Checks this worker's gradients first, and sends none if they are not finite."""
         is_finite = self._count_own_gradients(has_gradients, overflow)
-        self._take_the_mean(has_gradients and is_finite)
+        self._exchange_and_clip(has_gradients and is_finite)
         return is_finite
 
     def _reduce_gradients(self, has_gradients: bool) -> Tensor:
@@ -126,10 +126,10 @@ class ElasticAttachment(Attachment):
 
     # --- checkpoints ---------------------------------------------------------------------------------------------------------
 
-    def _settle_the_strategy(self) -> None:
+    def _flush_the_strategy(self) -> None:
         if self.ticks is not None:
             self.ticks.await_rounds_on_time()
-        super()._settle_the_strategy()
+        super()._flush_the_strategy()
 
     def own_state(self) -> dict[str, Any]:
         lineage = {} if self.lineage is None else self.lineage.state()

@@ -35,7 +35,7 @@ class Recovery:
             strategy.recover()
             return strategy.x
 
-        attached.take(go_back)
+        attached.overwrite_weights(go_back)
         if not attached.averages_gradients_in_step:  # otherwise the optimizer is the common one, and has seen nothing unsound
             attached.reset_optimizer_state()
         strategy.context.validity.refusal = None  # this also drops the refusals of deltas that were in flight

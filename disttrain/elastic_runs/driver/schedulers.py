@@ -45,7 +45,7 @@ class SchedulerCatchUp:
         self._followed.clear()
         self._counts.clear()
 
-    def follow(self) -> None:
+    def catch_up(self) -> None:
         """Advances each scheduler whose rate is known over the missed steps. Call it after each of the script's own steps."""
         for scheduler in (each for each in self._kept if isinstance(each, LRScheduler)):
             counts = self._counts[scheduler] = [*self._counts.get(scheduler, [])[-2:], scheduler.last_epoch]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from disttrain.driver.model_state.weights import Take
+from disttrain.driver.model_state.weights import Overwrite
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
 from disttrain.driver.stepping import SPOILED_WEIGHT
 from disttrain.worlds.same_start import make_equal
@@ -42,10 +42,10 @@ class ElasticSiteWeights(ExchangedWeights):
         """Does nothing, because every round has compared the sites' weights."""
 
     @torch.no_grad()
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+    def merge(self, catch_up: Callable[[], None], overwrite_weights: Overwrite) -> None:
         """Makes the same final exchanges as a site with a whole model."""
         with self.keeping_loaded_weights():
-            self._take_result(take)
+            self._write_result(overwrite_weights)
         if self._watches_for_writes:
             self.merge_copies(self.world)
 

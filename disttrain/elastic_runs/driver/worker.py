@@ -125,7 +125,7 @@ class ElasticWorker:
                 strategy.open()
             return strategy.x
 
-        self.attached.take(open_the_first_round)
+        self.attached.overwrite_weights(open_the_first_round)
         data = self._packed_state()
         self.ask(lambda member: member.offer_the_first_state(data))
 
@@ -173,7 +173,7 @@ class ElasticWorker:
             ticks.make_overdue_ticks()
             return self._strategy.x
 
-        self.attached.take(make_them)
+        self.attached.overwrite_weights(make_them)
 
     def hand_over_the_result(self) -> None:
         """Uploads the trained weights for the owner of a private run, if this is the site that has served longest."""
@@ -264,7 +264,7 @@ class ElasticWorker:
                 self.status.forget()
             return self._strategy.x
 
-        attached.take(restore)
+        attached.overwrite_weights(restore)
         if self._has_the_optimizer:
             load_whole_state(attached.optimizer, lambda number: shard_group.from_leader(lambda: large["optimizer"][number]))
         self._go_on_from(received, step)

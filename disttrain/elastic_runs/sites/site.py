@@ -376,7 +376,7 @@ class AttachedSite:
             return
         self._keep_the_result()
         self._merge_copies(self.account.world, takes_mean=True)
-        self.account.settle_buffers()
+        self.account.finalize_buffers()
         self._has_merged = True
         if not self.stays_after_end:
             self.leave()
@@ -421,7 +421,7 @@ class AttachedSite:
 
     def _undo_step(self, result: Tensor) -> None:
         """Restores the run's ``result`` after a step that the loop has made beyond the run's end."""
-        self.attached.weights.put_back(result, self.attached.take)
+        self.attached.weights.put_back(result, self.attached.overwrite_weights)
         self.attached.counts.steps = self._steps
         if not self._has_warned and self.member is not None:
             self._has_warned = True

@@ -120,7 +120,7 @@ class SiteProcesses:
                     piece.copy_(world.broadcast(piece))
             return x
 
-        attached.take(in_place)
+        attached.overwrite_weights(in_place)
         self.changes.begin(attached.strategy.x)
 
     def broadcast_unsharded(self, tensors: Mapping[str, torch.Tensor], what: str) -> None:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger
-from disttrain.driver.stepping import followed
+from disttrain.driver.stepping import attached_optimizers
 from disttrain.programs.unedited.outside_training import OutsideTraining
 from disttrain.programs.unedited.presence import refuse_other_tasks
 from disttrain.programs.unedited.watch import Guest, LatestScale
@@ -238,7 +238,7 @@ class Averaging(Guest):
     def _before_step(self, optimizer: Optimizer, number: int) -> None:
         for route in self._ddp_routes.values():
             route.was_called()  # on a GPU, this ends the wait for the exchange
-        if number == STEPS_TO_NOTICE and not (self._keeps_an_exchange or followed):
+        if number == STEPS_TO_NOTICE and not (self._keeps_an_exchange or attached_optimizers):
             self._warn_if_idle(optimizer)
 
     def _warn_if_idle(self, optimizer: Optimizer) -> None:

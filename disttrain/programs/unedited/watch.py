@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.wrapping import UncopiedHook
-from disttrain.driver.stepping import followed
+from disttrain.driver.stepping import attached_optimizers
 from disttrain.integrations.comm_hook import comm_hook
 from disttrain.programs.unedited.presence import refuse_other_tasks
 from disttrain.routes.ddp import call_before_every_forward, check_ddp, state_without
@@ -147,7 +147,7 @@ class ModelWatch:
 
     def _begin_ddp(self, ddp: DistributedDataParallel, hook: OwnHook | None) -> None:
         if not self.is_in_a_trainer:
-            if followed or (hook is not None and hook.call is comm_hook):
+            if attached_optimizers or (hook is not None and hook.call is comm_hook):
                 raise UserError(CALLS_US_ITSELF)
             if ddp in self._copies:
                 self._guest.meet_a_copy(ddp)
@@ -191,7 +191,7 @@ class ModelWatch:
         self._waiting -= fsdp_modules_of(module)
         if not _is_trained(module):
             return
-        if followed:
+        if attached_optimizers:
             raise UserError(CALLS_US_ITSELF)
         self._guest.serve_sharded(module)
         self._attached |= fsdp_modules_of(module)

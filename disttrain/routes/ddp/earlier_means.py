@@ -55,7 +55,7 @@ class EarlierMeans:
         self._has_exchanged = False
         self._all_step = False  # whether all workers are known to step the model
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         """Takes a driver's word that all workers step this ``optimizer`` after the same passes."""
         self._waiting.expect_steps_of(optimizer)
         self._all_step = True
@@ -126,19 +126,19 @@ class EarlierMeans:
         are_equal = (world.gather(checksums[None])[0] == checksums).all(0)
         _zero_unless_([copies.get(key) for key in self._parameters], are_equal)
 
-    def take_out(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> "TakenOut":
+    def subtract_from(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> "Subtracted":
         """Subtracts the copies from the ``gradients`` of these ``parameters``, which are about to be exchanged."""
         copies = self._copies if self._is_exchanging and self._copies else {}
         pairs = zip(parameters, gradients, strict=True)
-        return TakenOut([(gradient, copies.pop(id(each))) for each, gradient in pairs if id(each) in copies])
+        return Subtracted([(gradient, copies.pop(id(each))) for each, gradient in pairs if id(each) in copies])
 
     def end_exchange(self) -> None:
         self._copies = None
         self._is_exchanging = False
 
 
-class TakenOut:
-    """Subtracts from each gradient its copy, and holds both until :meth:`put_back`."""
+class Subtracted:
+    """Subtracts from each gradient its copy, and holds both until :meth:`add_back`."""
 
     def __init__(self, pairs: Sequence[tuple[Tensor, Tensor]] = ()) -> None:
         self._gradients = [gradient for gradient, _ in pairs]
@@ -146,7 +146,7 @@ class TakenOut:
         if pairs:
             torch._foreach_sub_(self._gradients, self._copies)
 
-    def put_back(self) -> None:
+    def add_back(self) -> None:
         """Adds the copies to the gradients, which are means by now, and frees them. It may run in a future's callback."""
         if self._copies:
             torch._foreach_add_(self._gradients, self._copies)

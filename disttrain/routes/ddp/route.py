@@ -26,7 +26,7 @@ from disttrain.core.complex_pairs import as_reals, shape_as_reals
 from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
 from disttrain.core.memory_formats import is_permuted
 from disttrain.routes.base import BaselineTraffic, RouteSetup, StrategyRoute, TrainingLoop
-from disttrain.routes.ddp.earlier_means import EarlierMeans, TakenOut
+from disttrain.routes.ddp.earlier_means import EarlierMeans, Subtracted
 from disttrain.routes.ddp.inner import InnerDDP, check_ddp, ignored_by, refuse_the_python_reducer
 from disttrain.routes.ddp.own_hooks import OwnHook, is_power_sgd, sent_bytes
 from disttrain.routes.ddp.saved_buckets import SavedBuckets
@@ -136,13 +136,13 @@ class DDPRoute(StrategyRoute):
         if self.strategy.gradients is not None or isinstance(self.strategy, DelegatesGradients):  # it may round gradients
             self._earlier.watch(parameters[param.name] for param in self.strategy.layout.params)
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         """From now on, also reduces the gradients of the optimizer's parameters that DDP does not know, as one more bucket.
 
         DDP knows only the parameters that were trained when the module was wrapped. Any others would drift apart on the workers.
         """
         self._loop = loop
-        self._earlier.follow(loop.optimizer)
+        self._earlier.register_optimizer(loop.optimizer)
         self._known += loop.weights.ignored
         self.on_new_parameters()
 
@@ -150,7 +150,7 @@ class DDPRoute(StrategyRoute):
         """Raises a UserError if the optimizer has parameters whose gradients the last pass has left out."""
         assert self._loop is not None
         optimizer = self._loop.optimizer
-        self._earlier.follow(optimizer)
+        self._earlier.register_optimizer(optimizer)
         if self._others is None:
             return
         reduced = {id(parameter) for parameter in self._others.trained()}
@@ -203,13 +203,13 @@ class DDPRoute(StrategyRoute):
             buffer.div_(factor)
         if self.strategy.gradients is None:
             self._weigh(buffer)
-            future = self._start_mean(bucket).then(partial(self._on_arrival, factor, TakenOut(), buffer))
+            future = self._start_mean(bucket).then(partial(self._on_arrival, factor, Subtracted(), buffer))
         else:
             self._begin_the_pass(self.strategy.gradients, parameters, factor)
             gradients = gradients_in(bucket)
-            taken = self._earlier.take_out(parameters, gradients)
+            subtracted = self._earlier.subtract_from(parameters, gradients)
             self._weigh(buffer)
-            future = self._hand_over(parameters, gradients).then(partial(self._on_arrival, factor, taken, buffer))
+            future = self._hand_over(parameters, gradients).then(partial(self._on_arrival, factor, subtracted, buffer))
             if self._may_skip_the_last_bucket and not is_last and torch._C._current_graph_task_id() >= 0:
                 # DDP queues its wait for the buckets after its last call of the hook, so this runs before.
                 Variable._execution_engine.queue_callback(partial(self._end_without_the_last_bucket, self.exchanges))
@@ -269,14 +269,16 @@ class DDPRoute(StrategyRoute):
             self._idle_since = None
         return called
 
-    def _on_arrival(self, factor: Tensor | None, taken: TakenOut, mean: Tensor, future: torch.futures.Future[Tensor]) -> Tensor:
-        """Counts the exposed time, and returns a bucket's ``mean``, with what was ``taken`` and this worker's ``factor``."""
+    def _on_arrival(
+        self, factor: Tensor | None, subtracted: Subtracted, mean: Tensor, future: torch.futures.Future[Tensor]
+    ) -> Tensor:
+        """Counts the exposed time, and returns a bucket's ``mean``, with what was ``subtracted`` and this worker's ``factor``."""
         if self._last_called is not None:  # self._exposed is the part of the wait that was counted for earlier buckets
             waited = time.perf_counter() - self._last_called
             self.world.traffic.expose(waited - self._exposed)
             self._exposed = waited
         future.value()  # raises what went wrong
-        taken.put_back()
+        subtracted.add_back()
         if factor is None:
             return mean
         if factor.is_cuda:  # a callback's stream may still wait for nccl when backward has freed the factor
@@ -368,7 +370,7 @@ class DDPRoute(StrategyRoute):
 
         if factor is not None:
             flat.div_(factor)
-        taken = self._earlier.take_out([p for p, _ in chosen], means)
+        subtracted = self._earlier.subtract_from([p for p, _ in chosen], means)
         self._weigh(flat)
         if lane is None:
             flat.copy_(self._averaging_world.mean(flat[None])[0])
@@ -376,7 +378,7 @@ class DDPRoute(StrategyRoute):
             done = self._hand_over([p for p, _ in chosen], means)
             self._end_the_pass()
             done.wait()
-        taken.put_back()
+        subtracted.add_back()
         if factor is not None:
             flat.mul_(factor)
 

@@ -64,8 +64,10 @@ class FlatWeights:
         for group, old in zip(self._groups, olds, strict=True):
             parts.append(CopiedPart.of_rows(self._exchange.hosts, group.copy, new=group.own.clone()))
             group.own.copy_(old)
-        self._copy.find_changes(parts, compares=True)
-        if self._copy.find_changes(parts).differed:  # this sends the first call's messages, and reads their checksums
+        self._copy.find_changes(parts, compares=True, may_differ=True)
+        if self._copy.find_changes(
+            parts, may_differ=True
+        ).differed:  # this sends the first call's messages, and reads their checksums
             self._exchange.log_once(HAVE_DIFFERED)
         for group, part in zip(self._groups, parts, strict=True):
             self._copy.refresh(part)

@@ -169,7 +169,7 @@ class FullShardRoute(Route):
 
     # --- passes --------------------------------------------------------------------------------------------------------
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         self._loop = loop
 
     def _before_forward(self, *_: Any) -> None:

@@ -104,7 +104,7 @@ class HybridRoute(StrategyRoute):
         for group in fsdp_groups_of(module):
             undo.enter_context(group.around_reducing(partial(self._post_backward, [each.sharded for each in group.parameters])))
 
-    def follow(self, loop: TrainingLoop) -> None:
+    def bind(self, loop: TrainingLoop) -> None:
         self._loop = loop
 
     @property

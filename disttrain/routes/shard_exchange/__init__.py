@@ -10,7 +10,7 @@ The library keeps its shards, its optimizer and its checkpoints. Only its two co
 two ideas, but rounds the weights' changes too. We divide the copy among a host's GPUs, and quantize gradients by ``row_column``,
 which gives a scale to each row and each column of a tile, a small block of a matrix.
 
-Begin with `exchange.py`. `gradients.py` and `weights.py` have the two directions, and `hosts.py` their collectives.
-`compression/messages/shards.py` lays gradients out for the compressor, and `weights.py` has the weights' messages. Nothing here
-knows a sharding library.
+Begin with `exchange.py`. `gradients.py` and `weights.py` have the two directions, and `hosts.py` their collectives. `passes.py`
+decides when to look for changed weights, and `proof.py` compares both collectives with a library's. Nothing here knows a sharding
+library: `../full_shard/` and `../deepspeed/` are the callers.
 """

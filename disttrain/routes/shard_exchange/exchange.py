@@ -274,14 +274,14 @@ class FullShard:
     def _named_states(self, bucket: GradientBucket) -> dict[str, Tensor]:
         return {f"{kind} for {bucket.shards[0].name}{self._process}": state for kind, state in bucket.states.items()}
 
-    def _take_saved(self, suffix: str) -> dict[str, Tensor]:
+    def _pop_saved(self, suffix: str) -> dict[str, Tensor]:
         return {name.removesuffix(suffix): self._restored.pop(name) for name in list(self._restored) if name.endswith(suffix)}
 
     def _restore(self, bucket: GradientBucket, new_bucket: Callable[..., GradientBucket]) -> None:
         live = bucket.states
         place = f"{bucket.shards[0].name}{self._process}"
-        saved = self._take_saved(f" for {place}")
-        if of_0_5 := self._take_saved(f" of {place}"):
+        saved = self._pop_saved(f" for {place}")
+        if of_0_5 := self._pop_saved(f" of {place}"):
             saved = migration("shard_tiles").in_todays_tiles(of_0_5, bucket, new_bucket)
         if {kind: state.shape for kind, state in saved.items()} == {kind: state.shape for kind, state in live.items()}:
             copy_each_(list(live.values()), [saved[kind] for kind in live])

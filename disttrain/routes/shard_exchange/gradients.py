@@ -126,7 +126,7 @@ class GradientBucket:
             if loss_scale is not None and not mean.is_stateless:  # a GradScaler's factor changes, so no state may contain it
                 torch._foreach_div_(vectors, loss_scale)
             if is_compressed and self._compressors:
-                means = self._exchange_without_state(params, vectors)
+                means = self._decode(params, hosts.all_to_all(self._encode(params, vectors)), vectors)
             elif is_compressed:
                 means = mean.exchange_update(mean.world, params, vectors, overwrites=True).vectors
             else:
@@ -139,17 +139,17 @@ class GradientBucket:
                 stack.write(own[None], [hosts.host], total)
         mean.advance()
 
-    def _exchange_without_state(self, params: Sequence[ParameterSlice], vectors: Sequence[Tensor]) -> list[Tensor]:
-        """Sends each host its row of the ``vectors [H - 1, numel]``, and returns the received rows' means ``[1, numel]``."""
+    def _encode(self, params: Sequence[ParameterSlice], vectors: Sequence[Tensor]) -> Tensor:
+        """Returns a message ``[H - 1, bytes]`` for each other host, with its row of all ``vectors [H - 1, numel]``."""
+        return joined([self._compressors[param.name].encode(vector) for param, vector in zip(params, vectors, strict=True)])
+
+    def _decode(self, params: Sequence[ParameterSlice], messages: Tensor, vectors: Sequence[Tensor]) -> list[Tensor]:
+        """Returns the means ``[1, numel]`` of the other hosts' ``messages``, in the memory of the ``vectors``."""
         compressors = [self._compressors[param.name] for param in params]
-        payloads = [compressor.encode(vector) for compressor, vector in zip(compressors, vectors, strict=True)]
-        sizes = [payload.shape[-1] for payload in payloads]
-        message = joined(payloads)
-        del payloads
-        received = self._hosts.all_to_all(message).split(sizes, dim=-1)
+        sizes = [compressor.payload_bytes(param.numel) for compressor, param in zip(compressors, params, strict=True)]
         return [
-            compressor.decode_mean(rows[None], vector.shape[1], vector.dtype, in_any_order=True, out=vector[:1])
-            for compressor, rows, vector in zip(compressors, received, vectors, strict=True)
+            compressor.decode_mean(payloads[None], vector.shape[1], vector.dtype, in_any_order=True, out=vector[:1])
+            for compressor, payloads, vector in zip(compressors, messages.split(sizes, dim=-1), vectors, strict=True)
         ]
 
     # --- sums that wait for the step's last pass -----------------------------------------------------------------------

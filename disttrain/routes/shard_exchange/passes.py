@@ -95,18 +95,18 @@ class Passes:
         if is_in_backward():
             self._gather_in_backward(parts)
         elif self.outermost is None:
-            self.copy.look(parts)
+            self.copy.find_changes(parts)
         elif self._in_forward is None:
             self._num_passes[self._has_gradients] += 1
             of_the_pass = list(dict.fromkeys([*self._parts_of(self.outermost), *parts]))
-            self.copy.look(of_the_pass)
+            self.copy.find_changes(of_the_pass)
             self._in_forward = set(of_the_pass)
         else:
             self._go_on(parts, self._in_forward, looks_again=self._every_gather_looks)
 
     def look_before_a_write(self, parts: Sequence[CopiedPart]) -> None:
         """Looks for changes, for a gather after which the program may write to these parts. Their next gather looks again."""
-        self.copy.look(parts)
+        self.copy.find_changes(parts)
         for seen in (self._in_forward, self._in_backward):
             if seen is not None:
                 seen.difference_update(parts)
@@ -123,13 +123,13 @@ class Passes:
 
     def _go_on(self, parts: Sequence[CopiedPart], seen: set[CopiedPart], looks_again: bool) -> None:
         wanted = [part for part in parts if looks_again or part not in seen]
-        if wanted and not self.copy.look(wanted).isdisjoint(seen) and not self._writes_in_passes:
+        if wanted and not self.copy.find_changes(wanted).changed.isdisjoint(seen) and not self._writes_in_passes:
             self._writes_in_passes = True
             self._exchange.log_once(WRITES_IN_PASSES)
         seen.update(wanted)
 
     def _look_for_earlier_writes(self, parts: Sequence[CopiedPart]) -> None:
-        changed = self.copy.look(parts)
+        changed = self.copy.find_changes(parts).changed
         if not changed.isdisjoint(self._in_forward or ()) and not self._every_gather_looks:
             self._writes_in_passes = True
             self._exchange.warn(FOUND_LATE)

@@ -227,18 +227,12 @@ class WeightCopy:
         self._readers: dict[Any, None] = {}  # the streams that have read rows
         self._next: dict[CopiedPart, CopiedPart] = {}  # in the last look's order
 
-    def look(self, parts: Sequence[CopiedPart]) -> set[CopiedPart]:
-        """Like :meth:`find_changes`, for a copy that only we write. Returns the parts that have changed."""
-        changes = self.find_changes(parts)
-        if changes.differed:
-            self._exchange.warn(HAS_DIFFERED)
-        return changes.changed
-
-    def find_changes(self, parts: Sequence[CopiedPart], compares: bool = False) -> FoundChanges:
+    def find_changes(self, parts: Sequence[CopiedPart], compares: bool = False, may_differ: bool = False) -> FoundChanges:
         """Encodes what has changed in this process's shards, and lets all processes agree on the messages' sizes.
 
         It reads the shards in the order of the current stream. If it ``compares``, hosts also get the checksums of what has not
-        changed. The next call for a part reports whether the checksums have matched.
+        changed. The next call for a part reports whether the checksums have matched. Unless the copy ``may_differ``,
+        because the library writes it too, a difference is a fault, and gets a warning.
         """
         for part in parts:
             self._send(part)
@@ -247,6 +241,8 @@ class WeightCopy:
         with self._streams.stream(self._stream):
             changes: FoundChanges = self._hosts.across.run(partial(self._find_changes, parts, compares))
         self.wait()
+        if changes.differed and not may_differ:
+            self._exchange.warn(HAS_DIFFERED)
         if len(parts) > 1:
             self._next = dict(pairwise(parts))
         return changes

@@ -112,9 +112,9 @@ class Auto(
         self._chooser.begin()
         self._set_way(self._estimates.way)
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         if self.world.has_others:
-            self.rounds.follow(optimizer)
+            self.rounds.register_optimizer(optimizer)
         if optimizer not in self._peers.optimizers:
             self._peers.optimizers.append(optimizer)
 

@@ -75,7 +75,8 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     worker that has begun the run. Refining and the momentum pull depend on each worker's own optimizer.
 
     Attributes:
-        refines: bool ``[1, 1]``: whether workers refine their steps. It may be changed before :meth:`follow`, or be restored.
+        refines: bool ``[1, 1]``: whether workers refine their steps. It may be changed before :meth:`register_optimizer`, or be
+        restored.
         step_kind: the kind of steps that the optimizer of the run's first worker makes.
         was_left_out: whether the last mean has left out a worker of this process.
     """
@@ -145,9 +146,9 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
     def divide(self, layout: Layout) -> list[Fragment]:
         return equal_fragments(layout, self.num_fragments, self.period)
 
-    def follow(self, optimizer: Optimizer) -> None:
+    def register_optimizer(self, optimizer: Optimizer) -> None:
         """Sets up the momentum pull, the refining and the outer step for an optimizer, before its first step."""
-        super().follow(optimizer)
+        super().register_optimizer(optimizer)
         own_kind = self.context.optimizer_kind.find(optimizer)
         run_kind = self.context.validity.optimizer or own_kind
         may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows  # the pull needs whole matrices
@@ -167,7 +168,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
 
     @property
     def _run_kind(self) -> OptimizerKind | None:
-        """The kind of optimizer that decides everybody's outer step; None before :meth:`follow`."""
+        """The kind of optimizer that decides everybody's outer step; None before :meth:`register_optimizer`."""
         return self.context.validity.optimizer or self.context.optimizer_kind.own
 
     def expect_adams_steps(self) -> None:

@@ -74,7 +74,7 @@ class Saving:
         if fault := self._save_now(step):
             self._warn(fault)
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Warns if the pending checkpoint has failed. The loop calls it between steps, and it does not wait."""
         if self._pending is None or self._pending.done():
             self.finish()
@@ -176,6 +176,6 @@ class Saving:
             if self._stopping.asked():  # the others stop at other steps
                 self._stopping.interrupt(step)
                 self.save(step)
-            self.settle()
+            self.flush()
             time.sleep(0.02)
         self.finish()

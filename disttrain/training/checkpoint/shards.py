@@ -209,7 +209,7 @@ class ShardedState(TrainingState):
         failing_together(self._shard_group, super().check_the_optimizer)
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
-        self._attached.settle()  # brings the exchanges in flight into the strategy's state
+        self._attached.flush()  # brings the exchanges in flight into the strategy's state
         own = own | {
             "worker": self._worker,
             "parts": self._names,
@@ -223,7 +223,7 @@ class ShardedState(TrainingState):
     def load(self, manifest: Manifest, snapshot: Snapshot, to_adopt: ToAdopt | None) -> str:
         own, strategy, adopts = snapshot.own, self._strategy, to_adopt is not None
         is_own = own["worker"] == self._worker
-        self._attached.settle()
+        self._attached.flush()
         # The small state comes first, for it says which pieces there are.
         small = partial(self._parts.weights.small_state, with_local=strategy.replicated or not adopts)
         restore_states(strategy, own["strategy"], small, OTHER_STRATEGY, only_what_fits=adopts)

@@ -120,7 +120,7 @@ class TrainingState:
 
     def capture(self, shared: dict[str, Any], own: dict[str, Any]) -> Snapshot:
         """Returns the present state, with the further entries ``shared`` and ``own``. Its tensors are live, not copies."""
-        self._attached.settle()
+        self._attached.flush()
         model, buffers = parameters_and_buffers(self._module)
         base = left_out(self._module)
         replica: dict[str, Any] = {

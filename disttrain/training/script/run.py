@@ -38,8 +38,8 @@ from disttrain.training.script.iterable_data import EveryNth
 from disttrain.training.script.sharded_batches import check_data, own_batches
 from disttrain.training.worker.handshake import refuse_other_length
 from disttrain.training.worker.own_data import count_by_samples
+from disttrain.training.worker.resolving import settle_strategy
 from disttrain.training.worker.session import Session
-from disttrain.training.worker.settling import settle_strategy
 from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.process import waiting
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
@@ -190,7 +190,7 @@ class Run(Session):
                             "For several, use disttrain.attach(model, [first, second], ...)")  # fmt: skip
         if optimizer is not None and self._optimizer_origin:
             raise UserError(f"{self._optimizer_origin}: optimizer: prepare() was given one, and only one can be used")
-        self._process.take(self.config, module, optimizer, scaler)
+        self._process.prepare_module(self.config, module, optimizer, scaler)
         if self.world.elastic or self.world.size > 1:
             refuse_other_function(self.world, tokenizer_metadata(tokenizer), "tokenizer")
         expect_samples(module, self.config.training, self.world.size)

@@ -63,7 +63,7 @@ def assemble(
         stepping = getattr(optimizer, "members_part", optimizer)  # under zero1, the optimizer inside
         if world.elastic or not (is_from_config and is_known(stepping)):  # otherwise all have the same kind
             compare_optimizers(world, strategy, optimizer)
-        attached.follow(optimizer, config.lr_multiplier, training.clip_norm)
+        attached.register_optimizer(optimizer, config.lr_multiplier, training.clip_norm)
         return attached
 
 

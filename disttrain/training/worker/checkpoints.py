@@ -64,7 +64,7 @@ class Checkpoints:
         """Returns whether this worker must write a part of a checkpoint now. An elastic run may have saved without it."""
         if (elastic := elastic_of(self._account)) is None:
             return True
-        self._attached.settle()  # so that all have been through the same rounds, unless these are late
+        self._attached.flush()  # so that all have been through the same rounds, unless these are late
         return elastic.ask(self._is_expected)
 
     def _is_expected(self, member: ElasticMember) -> bool:

@@ -28,7 +28,7 @@ from disttrain.core.parameters import Layout, check_alike, lay_out
 from disttrain.core.products import lengths
 from disttrain.driver.attachment import Attachment
 from disttrain.driver.model_state.constraints import write_lifetime_steps
-from disttrain.driver.model_state.weights import ModelWeights, Take
+from disttrain.driver.model_state.weights import ModelWeights, Overwrite
 from disttrain.driver.sharded.constraints import ShardConstraints
 from disttrain.driver.sharded.writes import NOT_ALIKE, ShardWrites
 from disttrain.routes.base import Route
@@ -90,8 +90,8 @@ class GroupShards(ModelWeights):
         self._constraints = ShardConstraints(strategy, {name: p for name, p in module.named_parameters() if p.requires_grad})
         self._runs_a_script = False
 
-    def follow(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
-        super().follow(optimizer, wrappers)
+    def register_optimizer(self, optimizer: Optimizer, wrappers: Collection[Optimizer]) -> None:
+        super().register_optimizer(optimizer, wrappers)
         self._num_groups = len(optimizer.param_groups)
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
@@ -171,13 +171,13 @@ class GroupShards(ModelWeights):
             self._constraints.after_step()
 
     @torch.no_grad()
-    def merge(self, catch_up: Callable[[], None], take: Take) -> None:
+    def merge(self, catch_up: Callable[[], None], overwrite_weights: Overwrite) -> None:
         """Ends with the strategy's result, within a script's bounds and masks."""
         if not self._runs_a_script:
-            super().merge(catch_up, take)
+            super().merge(catch_up, overwrite_weights)
             return
         with self.keeping_loaded_weights():
-            self._constraints.finish_in_shards(take, self._moving)
+            self._constraints.finish_in_shards(overwrite_weights, self._moving)
 
     @contextmanager
     def _moving(self) -> Iterator[None]:
@@ -195,7 +195,7 @@ class GroupShards(ModelWeights):
         elif was_written and logs_for_host(world):
             logger.warning(NOT_ALIKE)
         yield
-        self._writes.take_back()  # restores that copy, if there is one
+        self._writes.restore_copy()  # restores that copy, if there is one
 
     def restore(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()

@@ -32,7 +32,7 @@ class WorkerProcess:
     def compute(self, device: torch.device) -> Compute:
         return Compute(device)
 
-    def take(
+    def prepare_module(
         self, config: RunConfig, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None
     ) -> None:
         """Prepares a module that a script has built. A whole model needs nothing."""

@@ -227,7 +227,7 @@ class Session:
         if isinstance(loss, Tensor):
             loss = loss.detach().double() if loss.is_cuda else loss.item()
         if self.world.elastic:
-            self.kept.schedulers.follow()
+            self.kept.schedulers.catch_up()
         self._process.share_stop_requests(self.stopping)
         self.account.end_step(loss, tokens, self.stopping.asked(), bool(self.stopping.wish), at_once=log)
         self._after_step(log)
@@ -271,7 +271,7 @@ class Session:
         if saving.due(step) and self._checkpoints.takes_part() and self._checkpoints.is_worth_saving(step):
             with account.clock.during("checkpoint"):
                 saving.save(step)
-        saving.settle()
+        saving.flush()
         self.should_stop = step >= self.stopping.at
         if self.should_stop and not self.stopping.lockstep:
             saving.wait_for_the_others(step)
@@ -309,7 +309,7 @@ class Session:
         else:
             self._merge_once()
             self.attached.weights.undo_drift()
-            self.account.settle_buffers(batches)
+            self.account.finalize_buffers(batches)
 
     def _merge_once(self) -> None:
         """Runs the last exchanges. A worker that is cut off in them lacks the run's result, and counts as stopped."""
@@ -321,7 +321,7 @@ class Session:
             self.stopping.interrupt(self.step)
 
     def _merge_parameters(self) -> None:
-        self.attached.take(self.strategy.finish)
+        self.attached.overwrite_weights(self.strategy.finish)
 
     def close(self, **metrics: float) -> dict[str, Any]:
         """Writes the last record, the weights and the summary; returns the summary. From then on, ``model.module`` is whole."""

@@ -106,7 +106,7 @@ class ShardedProcess(WorkerProcess):
     def compute(self, device: torch.device) -> Compute:
         return ShardedCompute(device, self._shard_group, self._mesh)
 
-    def take(
+    def prepare_module(
         self, config: RunConfig, module: nn.Module, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None
     ) -> None:
         """Shards the module block by block, unless the script has called ``fully_shard`` itself."""
@@ -148,7 +148,7 @@ class ShardedProcess(WorkerProcess):
             optimizer = optimizer or config.optimizer.build(module)
             if world.elastic or not is_known(optimizer):
                 compare_optimizers(world, strategy, optimizer)
-            attached.follow(optimizer, config.lr_multiplier, config.training.clip_norm)
+            attached.register_optimizer(optimizer, config.lr_multiplier, config.training.clip_norm)
         if self._shard_group.size > 1 and local_batch_norms(module):
             refuse_single_samples(module, "a process")  # a pass need not divide evenly
             logger.warning("the model is sharded, so batch normalisation sees only its process's part of a pass, and needs at "

@@ -162,7 +162,7 @@ def _in_the_drivers_ddp(
     world = connect(module)
     introduce(world)
     attached = attach(module, chosen(strategy, settings).build(), world, scaler=scaler)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     return attached.model
 
 

@@ -40,7 +40,7 @@ def train_apart(directory: Path, workers: int, *overrides: str) -> list[dict[str
         seed_model(training.seed)
         module, strategy = config.model.build(corpus.task), config.strategy.build()
         attached, optimizer = attach(module, strategy, StackedWorld(1)), config.optimizer.build(module)
-        attached.follow(optimizer)
+        attached.register_optimizer(optimizer)
         for step in range(training.steps):
             indices = order.batch(step, training.batch_size, torch.tensor([worker]))[0]
             objective(module, *corpus.train.batch(indices)).backward()

@@ -98,7 +98,7 @@ def coordinator(study, monkeypatch):
     threads.shutdown(wait=False)
     yield
     if not served.done():
-        study.follow(study.owner).post("halt")
+        study.register_optimizer(study.owner).post("halt")
     served.result(30)
 
 

@@ -183,7 +183,7 @@ def test_a_scripts_kept_scheduler_makes_up_for_missed_steps_if_it_steps_in_every
         by_step.step()
         if step % 10 == 5:
             by_epoch.step()
-        kept.follow()
+        kept.catch_up()
     assert (by_step.last_epoch, by_epoch.last_epoch) == (40, 3)
 
 

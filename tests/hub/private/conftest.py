@@ -26,7 +26,7 @@ class Study:
         self.lines[name] = invite(self.line, name)
         return self.open(self.lines[name])
 
-    def follow(self, store):
+    def register_optimizer(self, store):
         return self.stack.enter_context(closing(RunState.open(store)))
 
     def begin(self, *names):

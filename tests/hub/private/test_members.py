@@ -126,7 +126,7 @@ def test_a_run_of_scripts_goes_on_in_a_new_log_with_its_members_and_terms(study,
 
 def test_a_run_in_which_a_site_still_trains_is_not_continued(study):
     (north,) = study.begin("north")
-    study.follow(north).answers_for = {0}
+    study.register_optimizer(north).answers_for = {0}
     with pytest.raises(UserError, match="a site still trains"):
         continue_scripts(study.line, parse_private_hub(study.hub.address))
     assert study.owner.last("attempt/") == -1
@@ -171,13 +171,13 @@ def test_the_owner_sums_up_the_notices_for_sites_that_enter_or_have_slept(study,
     monkeypatch.setattr(run_state, "NOTICES_IN_A_SUMMARY", 4)
     monkeypatch.setattr(run_state, "SUMMARIES_KEPT", 1)
     north, sleeper = study.begin("north", "south")
-    owner, pausing = study.follow(study.owner), study.follow(north)
-    west = study.follow(study.admit("west"))
+    owner, pausing = study.register_optimizer(study.owner), study.register_optimizer(north)
+    west = study.register_optimizer(study.admit("west"))
     assert west.enrol("", name="west") == 2
     pause_often(pausing, 10)
     wait_until(lambda: len(owner.notices) == 23 and "notice/2" not in study.owner.list("notice/"))
     sleeper.create("round/1/alive/1/0", b"")
     assert sleeper.name_at_the_hub("round/1/alive/2/0") == "round/1/alive/2-3/0"
-    again = study.follow(study.open(study.lines["north"]))
+    again = study.register_optimizer(study.open(study.lines["north"]))
     assert [site_slot.name for site_slot in again.site_slots] == ["north", "south", "west"]
     assert again.enrol("", name="north", replaces=0) == 3

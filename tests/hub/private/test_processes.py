@@ -51,7 +51,7 @@ def test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again(study
     north = start("-c", SCRIPT, command("invite", owner, "north"), folder="north")
     wait_until(lambda: store.get("record/1", 1) or north.poll() is not None)
     south = start("-c", SCRIPT, command("invite", owner, "south"), folder="south")
-    run_state = study.follow(store)
+    run_state = study.register_optimizer(store)
     wait_until(lambda: len(run_state.newest.contributors) == 2 or south.poll() is not None)
     for site in (north, south):
         assert not listening([site.pid])

@@ -79,15 +79,15 @@ def test_a_site_can_neither_stop_the_run_nor_speak_for_another(study):
         with pytest.raises(Refused, match="only for itself"):
             south.create(name := f"notice/{number}", data)
         assert south.hub.create(name, south.wrap(name, data))
-    study.follow(south).post("done", 1)
-    for run_state in (study.follow(north), study.follow(study.owner)):
+    study.register_optimizer(south).post("done", 1)
+    for run_state in (study.register_optimizer(north), study.register_optimizer(study.owner)):
         assert {number: each.kind for number, each in run_state.notices.since(2).items()} == {2: "void", 14: "void", 15: "done"}
         assert not run_state.is_over
 
 
 def test_a_site_does_not_say_why_it_has_failed(study):
-    study.follow(*study.begin("north")).post("gone", 0, "ValueError: row 7 has 'Ann Smith'")
-    assert [each.text for each in study.follow(study.owner).notices] == ["north", rules.FAILED]
+    study.register_optimizer(*study.begin("north")).post("gone", 0, "ValueError: row 7 has 'Ann Smith'")
+    assert [each.text for each in study.register_optimizer(study.owner).notices] == ["north", rules.FAILED]
 
 
 @pytest.mark.parametrize("study", [3], indirect=True)
@@ -116,7 +116,7 @@ def test_the_hub_deletes_old_heartbeats_for_a_site_that_may_not(study, monkeypat
         north.create(f"round/1/alive/0/{number}", b"")
     assert len(study.owner.list("round/1/alive/0/")) < 15
     assert study.owner.list("round/1/alive/1/") == ["round/1/alive/1/1"]
-    assert study.follow(south).count_heartbeats(1, 0) == 40
+    assert study.register_optimizer(south).count_heartbeats(1, 0) == 40
 
 
 def test_a_revoked_site_has_neither_token_nor_key(study, monkeypatch):

@@ -130,7 +130,7 @@ def test_a_site_cannot_use_up_what_its_owner_needs(place, study):
     before = study.owner.room().own_bytes
     revoke(study.line, "greedy")
     assert [name for name in study.owner.hub.list("") if "/0-1/" in name] == ["start/from/0-1/model"]
-    assert study.follow(study.owner).ended[0].kind == "gone"
+    assert study.register_optimizer(study.owner).ended[0].kind == "gone"
     assert study.owner.room().own_bytes < before - 8 * 10**5
 
 

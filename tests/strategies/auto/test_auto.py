@@ -173,7 +173,7 @@ def test_rounds_that_begin_again_need_none_of_the_state_that_was_idle(pair):
 def bytes_of_a_state_without_what_is_equal(world):
     module = nn.Linear(WIDTH, WIDTH)
     attached, optimizer = attach(module, AutoConfig(link="100gbit", step_time="1s").build(), world), adamw(module)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     for _ in range(FIRST_STEPS + 1):
         attached.model(torch.ones(WIDTH)).sum().backward()
         optimizer.step()
@@ -259,7 +259,7 @@ def test_a_state_of_the_time_when_auto_between_sites_was_plain_thin_link_goes_on
         torch.manual_seed(0)
         module = nn.Linear(64, 64)
         attachment = attach(module, config.build(), StackedWorld(1))
-        attachment.follow(adamw(module))
+        attachment.register_optimizer(adamw(module))
         return attachment
 
     old, new = attached(ThinLinkConfig()), attached(AutoConfig())

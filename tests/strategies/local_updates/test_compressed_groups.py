@@ -106,7 +106,7 @@ def test_a_landing_of_co2_does_not_splice_the_weights_that_one_worker_has_loaded
 
 def end_of_a_run_with_one_wrong_entry(world, value):
     module, strategy = nn.Linear(8, 8), CO2Config(fits_link=False, compressor=Identity(), group_size=2).build()
-    attach(module, strategy, world).follow(torch.optim.AdamW(module.parameters()))
+    attach(module, strategy, world).register_optimizer(torch.optim.AdamW(module.parameters()))
     strategy.before_step()
     strategy.x[0, 0] = value
     strategy.after_step()

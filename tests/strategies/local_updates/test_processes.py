@@ -101,7 +101,7 @@ def branches(world):
     module, strategy = Branches(), LocalSGDConfig(period=2, warmup_steps=4, find_unused_parameters=True).build()
     attached = attach(module, strategy, world)
     model, optimizer = attached.model, torch.optim.SGD(module.parameters(), lr=0.1)
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     for step in range(6):
         generator = torch.Generator().manual_seed(1000 * step + world.rank)
         loss(model, torch.randn(8, 16, generator=generator), torch.randn(8, 4, generator=generator)).backward()

@@ -61,7 +61,7 @@ def test_only_the_step_that_the_run_chooses_takes_strips(settings, strip_width):
     layout = lay_out([("first", delta), ("second", delta)])
     strategy = ThinLinkConfig(period=2, fragments=2, delay=0, compressor=Identity(), **settings).build()
     strategy.begin(delta.new_zeros(2, layout.d), layout, StackedWorld(2))
-    strategy.follow(torch.optim.AdamW([torch.zeros(1)]))
+    strategy.register_optimizer(torch.optim.AdamW([torch.zeros(1)]))
     strategy.x -= delta.flatten().repeat(2)
     strategy.after_step()
     length = strategy.outer.lr * (1 + strategy.outer.momentum)

@@ -19,7 +19,7 @@ def begun(optimizer=torch.optim.SGD, rows=(0, 1), **settings):
     strategy = ThinLinkConfig(period=4, delay=1, waits=False, **settings).build()
     strategy.context.may_be_late = True
     strategy.begin(torch.zeros(2, LAYOUT.d), LAYOUT, RecordedWorld([0, 1], 2, lambda _: rows))
-    strategy.follow(optimizer([nn.Parameter(torch.zeros(1))]))
+    strategy.register_optimizer(optimizer([nn.Parameter(torch.zeros(1))]))
     return strategy
 
 

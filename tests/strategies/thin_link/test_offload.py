@@ -25,7 +25,7 @@ def trained(config, free_bytes=2**34, counts_memory=False):
         module.to("cuda")
         strategy, optimizer = config.build(), MuonConfig(ns_dtype="float32").build(module)
         attached = attach(module, strategy, StackedWorld(1))
-        attached.follow(optimizer)
+        attached.register_optimizer(optimizer)
         for parameter in module.parameters():
             parameter.grad = parameter.detach().sin()
         with gpu.measuring_memory():
@@ -64,7 +64,7 @@ def begun(config, gpu, dtype=torch.float32):
     optimizer, before = torch.optim.AdamW(module.parameters()), gpu.allocated_bytes
     attached = attach(module, config.build(), StackedWorld(1))
     state = (gpu.allocated_bytes - before) / attached.strategy.layout.numel
-    attached.follow(optimizer)
+    attached.register_optimizer(optimizer)
     for _ in range(4):
         for parameter in module.parameters():
             parameter.grad = parameter.detach().sin()

@@ -27,7 +27,7 @@ AUTO_IN_SHORT_ROUNDS = AutoConfig(link=100_000, step_time=0.1, compresses_gradie
 def begun(config, workers=2, dtype=torch.float64):
     strategy = config.build()
     strategy.begin(torch.ones(workers, LAYOUT.d, dtype=dtype), LAYOUT, StackedWorld(workers))
-    strategy.follow(torch.optim.AdamW([nn.Parameter(torch.zeros(1))]))
+    strategy.register_optimizer(torch.optim.AdamW([nn.Parameter(torch.zeros(1))]))
     return strategy
 
 
@@ -126,7 +126,7 @@ def attached_to(config, world, device="cpu", steps=None):
     module, strategy = parity.build_model().to(device), config.build()
     strategy.context.total_steps = steps
     attached = attach(module, strategy, world)
-    attached.follow(adamw(module))
+    attached.register_optimizer(adamw(module))
     return attached
 
 

@@ -19,7 +19,6 @@ from disttrain.tasks.models import HuggingFaceConfig
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.checkpoint.store import CheckpointStore
 from disttrain.training.worker.session import Session
-from disttrain.training.worker.settling import settle
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest
 from tests.tasks.models.commands import command, summaries_of, summary, train_here
@@ -227,7 +226,7 @@ def elastically(config, folder, *settings):
     """Trains slowly until worker 2 has joined; returns the parameters."""
     RunFolder(folder).claim(resume=True)
     loaded = load_config(config, [f"run.directory={folder}", *settings])
-    session = Session(loaded.config, RankInfo.from_environment(), StopRequest(), settle)
+    session = Session(loaded.config, RankInfo.from_environment(), StopRequest(), resolve)
     after_step = session.strategy.after_step
     session.strategy.after_step = lambda: time.sleep(0.3 * (len(session.world.members) < 3)) or after_step()
     fit(session)

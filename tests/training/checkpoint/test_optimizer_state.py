@@ -87,7 +87,7 @@ class Worker:
         self.module, strategy = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4)), Strategy()
         attached = attach(self.module, strategy, StackedWorld(1))
         self.optimizer = kind(self.module.parameters(), lr=0.1, momentum=0.9)
-        attached.follow(self.optimizer)
+        attached.register_optimizer(self.optimizer)
         self.state = TrainingState(attached, 0)
 
     def train(self, first, last):

@@ -31,7 +31,7 @@ def test_training_changes_the_state_while_the_leader_waits_for_the_others(tmp_pa
     _, other = a_worker(tmp_path, x, rank=1, members=(0, 1))
     saving.save(1)
     x += 1
-    saving.settle()
+    saving.flush()
     assert store.steps() == []
     other.save(1)
     saving.finish()

@@ -47,10 +47,10 @@ class Taught(Plain):
 
     def forward(self, images):
         if self.training:
-            self.follow()
+            self.catch_up()
         return super().forward(self.base(images))
 
-    def follow(self):
+    def catch_up(self):
         self.waits -= 1
         if self.waits < 0:
             for own, students in zip(self.teacher.parameters(), self.student.parameters(), strict=True):

@@ -52,7 +52,7 @@ def settle_model(config: RunConfig, handshake: Handshake) -> RunConfig:
     return config.model_copy(update={"model": config.model.model_copy(update=first["revisions"])})
 
 
-def settle(config: RunConfig, handshake: Handshake) -> RunConfig:
+def resolve(config: RunConfig, handshake: Handshake) -> RunConfig:
     """Returns the resolved config, which the run uses and writes to its folder."""
     return settle_strategy(settle_model(config, handshake), handshake)
 
