@@ -57,7 +57,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         preload("disttrain.training.builtin_loop.loop", "torch._dynamo")  # only now, because it takes seconds
         from disttrain.config import load_config
         from disttrain.training.builtin_loop.loop import fit
-        from disttrain.training.worker.resolving import check_files
+        from disttrain.training.worker.resolving import check_files, resolve
         from disttrain.training.worker.session import Session
 
         loaded = load_config(own_or_example(arguments[0]), arguments[1:])

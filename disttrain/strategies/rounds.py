@@ -56,7 +56,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     @cached_property
     def _followed(self) -> WeakKeyDictionary[Optimizer, None]:
-        """The optimizers that :meth:`register_optimizer` has got, in their order. One that the script has dropped is not kept alive."""
+        """The registered optimizers, in their order. One that the script has dropped is not kept alive."""
         return WeakKeyDictionary()
 
     def begin_anew(self, config: StrategyConfig) -> None:

@@ -12,9 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.dtensors import gathered, shard_of
 from disttrain.integrations.choice import chosen
-from disttrain.routes.full_shard.route import route_for_a_full_shard
-from disttrain.routes.hybrid.route import hook_into_shards
-from disttrain.worlds.traffic import Traffic
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from tests.optim.sharded_modules import mesh_of
 from tests.routes.full_shard.loops import on_hosts_of
 
@@ -106,10 +105,8 @@ class Loop(ExitStack):
         elif self.layout == "ddp":
             self.exchange = disttrain.CommHookState(self.model, strategy, scaler=scaler, **settings)
             self.model.register_comm_hook(self.exchange, disttrain.comm_hook)
-        elif self.layout == "hybrid":
-            hook_into_shards(self.model, chosen(strategy, settings), self)
         else:
-            self.callback(route_for_a_full_shard(self.model, chosen(strategy, settings), Traffic()).close)
+            self.callback(route_for(self.model, RouteSetup(chosen(strategy, settings))).close)
 
     def _finish(self, error, *_):
         if error is None:

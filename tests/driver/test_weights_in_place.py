@@ -51,7 +51,7 @@ def through_each_door(directory):
         assert torch.equal(joined(later), flat(model)), name
         assert type(exchange.attached.route) is DDPRoute
         assert addresses(exchange.finish()) == before, name
-    assert type(disttrain.CommHookState(DistributedDataParallel(small_model())).hook) is DDPRoute
+    assert type(disttrain.CommHookState(DistributedDataParallel(small_model())).route) is DDPRoute
 
     run = started(directory, f"run.directory={directory / 'run'}", "strategy.name=quantized")
     module = small_model()

@@ -16,10 +16,11 @@ import disttrain
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
 from disttrain.routes import proofs
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.gradient_jobs import GradientJobs
 from disttrain.routes.hybrid import proof
 from disttrain.routes.hybrid.replicas import ReplicaSwitch
-from disttrain.routes.hybrid.route import hook_into_shards
 from disttrain.worlds.world import World
 from tests.integrations.fixed_sites import weights_of
 from tests.integrations.sharded_loops import WIDTH, Model
@@ -56,7 +57,7 @@ class Program:
             self.undo.callback(exchange.attached.detach)
             self.finish = exchange.finish
         if door == "command":
-            hook_into_shards(self.model, chosen(settings["strategy"], others), self.undo)
+            self.undo.callback(route_for(self.model, RouteSetup(chosen(settings["strategy"], others))).close)
 
     def backward(self, step, scale=1.0):
         x = torch.randn(8, 5, generator=torch.Generator().manual_seed(100 * step + self.rank)).to(self.dtype)

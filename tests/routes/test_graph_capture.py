@@ -13,7 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.errors import UserError
 from disttrain.programs.unedited.trial import ProgramTrial
-from disttrain.routes.hybrid.route import hook_into_shards
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.strategies import QuantizedConfig
 from disttrain.worlds.process.sharding import hybrid_mesh
 from tests.routes.full_shard.loops import QUANTIZED, Loop, on_hosts_of
@@ -45,7 +46,7 @@ def under_ddp(world):
 def on_a_hybrid_mesh(world):
     model = fully_shard(nn.Linear(64, 64), mesh=hybrid_mesh(torch.device("cpu"), 1))
     with ExitStack() as undo:
-        hook_into_shards(model, QuantizedConfig(), undo)
+        undo.callback(route_for(model, RouteSetup(QuantizedConfig())).close)
         refuses_after_a_warm_up(lambda: model(torch.ones(2, 64)).sum().backward())
 
 

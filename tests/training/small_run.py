@@ -6,6 +6,7 @@ from pathlib import Path
 from disttrain.config import load_config
 from disttrain.core.hashes import sha256_of
 from disttrain.training.builtin_loop.loop import fit
+from disttrain.training.worker.resolving import resolve
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest

@@ -1,6 +1,7 @@
-"""The route for a *full shard*: FSDP2 shards the model over several hosts. It hands FSDP's two collectives to `../shard_exchange/`.
+"""The route for a *full shard*, in which FSDP2 shards the model over several hosts.
 
-`route.py` begins it. It then runs inside FSDP's own hooks, for each ``FSDPParamGroup``:
+`route.py` begins it, and hands FSDP's two collectives to `../shard_exchange/`. It then runs inside FSDP's own hooks, for each
+``FSDPParamGroup``:
 
 1. In forward and in backward, FSDP calls `all_gather.py`. In a pass's first call, all processes encode what has changed in their
    shards. Each all-gather then brings its part of the host's copy up to date, and stays inside the host.

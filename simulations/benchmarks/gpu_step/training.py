@@ -4,7 +4,7 @@ import gc
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from importlib.util import find_spec
 from logging.handlers import BufferingHandler
@@ -33,8 +33,6 @@ from simulations.benchmarks.gpu_step.sanitizer import races_in
 from simulations.benchmarks.gpu_step.trace import OWN_GPU, Kind, Trace
 
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
-_HOOKS = ExitStack()
-"""Keeps the hooks of a strategy without a driver alive until the process ends."""
 
 
 def run(case: Case, links: Iterable[int]) -> Result:
@@ -172,16 +170,10 @@ def _hook_into(model: nn.Module, case: Case, settings: dict[str, Any], scaler: t
         model.register_comm_hook(disttrain.CommHookState(model, case.strategy, scaler=scaler, **settings), disttrain.comm_hook)
         return
     from disttrain.integrations.choice import chosen
+    from disttrain.routes.base import RouteSetup
+    from disttrain.routes.choice import route_for
 
-    if case.full_shard:
-        from disttrain.routes.full_shard.route import route_for_a_full_shard
-        from disttrain.worlds.traffic import Traffic
-
-        route_for_a_full_shard(model, chosen(case.strategy, settings), Traffic())
-        return
-    from disttrain.routes.hybrid.route import hook_into_shards
-
-    hook_into_shards(model, chosen(case.strategy, settings), _HOOKS)
+    route_for(model, RouteSetup(chosen(case.strategy, settings)))
 
 
 def _optimizer(module: nn.Module, case: Case) -> Optimizer:

@@ -17,11 +17,11 @@ import disttrain
 from disttrain.compression.messages import shards as messages
 from disttrain.core.dtensors import reshard, shard_of
 from disttrain.integrations.choice import chosen
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.fsdp2.inner import default_all_gather, fsdp_groups_of
 from disttrain.routes.full_shard.all_gather import gathered_weights_of
-from disttrain.routes.full_shard.route import route_for_a_full_shard
 from disttrain.routes.shard_exchange import hosts, weights as changes
-from disttrain.worlds.traffic import Traffic
 from tests.integrations.fixed_sites import weights_of
 from tests.optim.sharded_modules import mesh_of
 
@@ -133,7 +133,7 @@ class Loop:
         self.route = None
         if settings is not None and door == "command":
             others = {key: value for key, value in settings.items() if key != "strategy"}
-            self.route = route_for_a_full_shard(self.model, chosen(settings["strategy"], others), Traffic())
+            self.route = route_for(self.model, RouteSetup(chosen(settings["strategy"], others)))
             self.undo.callback(self.route.close)
         elif settings is not None:
             self.exchange = disttrain.attach(self.model, self.optimizer, **settings)

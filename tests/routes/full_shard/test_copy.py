@@ -13,9 +13,9 @@ from torch import nn
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
-from disttrain.routes.full_shard.route import route_for_a_full_shard
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.shard_exchange import exchange, weights
-from disttrain.worlds.traffic import Traffic
 from tests.integrations.hosts import said
 from tests.routes.full_shard.loops import INPUTS, QUANTIZED, Habits, Loop, on_hosts_of, sharded
 from tests.sockets import bytes_leaving_the_host, bytes_sent, bytes_sent_at_the_end
@@ -240,7 +240,7 @@ def under_a_configs_autocast(world):
     for precision, weight_bits in ((None, "exact"), ("bf16", "exact"), (None, "no_copy"), ("bf16", "no_copy")):
         config = chosen("quantized", {"weight_bits": weight_bits})
         with Loop(habits=Habits(frozen="in 16 bits")) as loop:
-            route = route_for_a_full_shard(loop.model, config, Traffic(), precision=precision)
+            route = route_for(loop.model, RouteSetup(config, precision=precision))
             loop.undo.callback(route.close)
             with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
                 loop.train(3)

@@ -16,7 +16,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
 from disttrain.optim import COSMOSConfig
-from disttrain.routes.full_shard.route import route_for_a_full_shard
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
 from disttrain.routes.shard_exchange import exchange
 from disttrain.worlds.traffic import Traffic
 from tests.integrations.fixed_sites import weights_of
@@ -59,7 +60,7 @@ def with_refused_habits(world):
         model = sharded(Habits())
         getattr(model.blocks[1], setter)(OwnCollective())
         with pytest.raises(UserError, match=f"remove that call of {setter}"):
-            route_for_a_full_shard(model, chosen("quantized", {}), Traffic())
+            route_for(model, RouteSetup(chosen("quantized", {})))
     with pytest.raises(UserError, match="power_sgd needs a whole model"):
         Loop({"strategy": "compressed", "compressor": {"name": "power_sgd"}})
     for settings in ({"strategy": "co2"}, QUANTIZED | {"delay": 1}):
@@ -151,7 +152,7 @@ def on_a_mesh(world, build):
         traffic = Traffic()
         if settings is not None:
             others = {key: value for key, value in settings.items() if key != "strategy"}
-            route_for_a_full_shard(model, chosen(settings["strategy"], others), traffic)
+            route_for(model, RouteSetup(chosen(settings["strategy"], others), traffic))
         for step in range(3):
             model(torch.randn(4, 64, generator=torch.Generator().manual_seed(10 * step + part))).square().mean().backward()
             optimizer.step()

@@ -18,6 +18,7 @@ from disttrain.tasks.data.base import UNSCORED, TokenTask
 from disttrain.tasks.models import HuggingFaceConfig
 from disttrain.training.builtin_loop.loop import fit
 from disttrain.training.checkpoint.store import CheckpointStore
+from disttrain.training.worker.resolving import resolve
 from disttrain.training.worker.session import Session
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.shutdown import StopRequest

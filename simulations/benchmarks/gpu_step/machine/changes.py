@@ -15,7 +15,7 @@ from simulations.benchmarks.gpu_step.machine.tensors import memory_of
 
 
 def install(learning_rate: float) -> None:
-    if find_spec("disttrain.routes.shard_exchange") is None or find_spec("disttrain.routes.shard_exchange.weights") is None:
+    if find_spec("disttrain.routes") is None:
         return  # the product of this checkout rounds the weights
     from disttrain.compression.exact.sizes import bits_at
     from disttrain.routes.shard_exchange.hosts import HostGroups

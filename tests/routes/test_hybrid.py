@@ -1,6 +1,6 @@
 """A strategy replaces the all-reduce of a hybrid mesh without an optimizer, in every way in which a loop may call FSDP."""
 
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import torch
 from torch import nn
@@ -8,7 +8,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import disttrain
-from disttrain.routes.hybrid.route import hook_into_shards, start_replicas_alike
+from disttrain.routes.base import RouteSetup
+from disttrain.routes.choice import route_for
+from disttrain.routes.hybrid.route import start_replicas_alike
 from disttrain.routes.switching import SwitchableFSDP
 from disttrain.strategies import DDPCastConfig, EControlConfig
 from disttrain.worlds.process.sharding import hybrid_mesh
@@ -55,7 +57,7 @@ def beside_torch(world):
     for loop in ("plain", "two passes", "one sync", "unused", "reentrant", "a part"):
         model = sharded()
         with ExitStack() as undo:
-            strategy = hook_into_shards(model, DDPCastConfig(dtype="fp16"), undo)
+            strategy = undo.enter_context(closing(route_for(model, RouteSetup(DDPCastConfig(dtype="fp16"))))).strategy
             ours = gradients_of(world, model, loop)
         torch.testing.assert_close(ours, gradients_of(world, sharded(), loop), rtol=2e-3, atol=2e-5, msg=loop)
         assert strategy.world.traffic.payload_bytes > 2 * 64 * 64
@@ -73,7 +75,7 @@ def through_both_doors(world):
         with ExitStack() as undo:
             if door == "hook":
                 start_replicas_alike(model)
-                hook_into_shards(model, EControlConfig(), undo)
+                undo.callback(route_for(model, RouteSetup(EControlConfig())).close)
             else:
                 undo.callback(disttrain.attach(model, optimizer, "econtrol").finish)
             for step in range(4):
