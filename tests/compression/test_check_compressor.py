@@ -94,6 +94,7 @@ def test_bad_arguments_are_refused(arguments, words):
 
 def test_without_hypothesis_the_import_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "hypothesis", None)
-    monkeypatch.delitem(sys.modules, "disttrain.testing")
+    for name in [name for name in sys.modules if name.startswith(("disttrain.testing", "disttrain.compression.checks"))]:
+        monkeypatch.delitem(sys.modules, name)
     with pytest.raises(ImportError, match=r"hypothesis is missing.*the extra `testing`.*pip install"):
         importlib.import_module("disttrain.testing")

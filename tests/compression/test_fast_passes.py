@@ -10,6 +10,7 @@ import torch
 from hypothesis import given, settings, strategies as st
 
 from disttrain.compression import LowBit, ScaledSign, native, quantize, sign_kernels, vector_passes, zeros
+from disttrain.core.tensors import LARGE_BYTES, fresh_zeros
 
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-40, -1e-40, 1e-7, torch.inf, -torch.inf, torch.nan]
 
@@ -37,8 +38,8 @@ def test_passes_are_their_torch_expressions(monkeypatch, dtype, shape):
 
 
 def test_large_zeros_are_aligned_as_torchs_own():
-    like = torch.empty(2, vector_passes.LARGE_BYTES // 8 + 1, dtype=torch.bfloat16)
-    made = vector_passes.fresh_zeros(like, torch.float32)
+    like = torch.empty(2, LARGE_BYTES // 8 + 1, dtype=torch.bfloat16)
+    made = fresh_zeros(like, torch.float32)
     assert_same(made, torch.zeros_like(like, dtype=torch.float32))
     assert made.data_ptr() % 64 == 0
 

@@ -133,12 +133,12 @@ def test_no_other_file_uses_a_private_name_of_ddp_or_fsdp():
     private = {name for name in names_that_torch_defines() if name.startswith("_") and not name.startswith("__")}
     private -= of_modules_and_tensors
     private |= {"fsdp_params", "mesh_info", "sharded_param", "parameters_to_ignore", "require_backward_grad_sync"}
-    allowed = {"inner_ddp.py", "inner_fsdp2.py", "sitecustomize.py"}  # the last cannot import, and falls back on the public name
+    allowed = ("routes/ddp/inner.py", "routes/fsdp2/inner.py", "sitecustomize.py")  # the last cannot import them
     found = [
         f"{path.relative_to(ROOT)}: {name}"
         for path in (ROOT / "disttrain").rglob("*.py")
         for name in private_names_in(path)
-        if path.name not in allowed and (name in private or "fsdp._" in name or "._composable" in name)
+        if not path.as_posix().endswith(allowed) and (name in private or "fsdp._" in name or "._composable" in name)
     ]
     assert not found
 

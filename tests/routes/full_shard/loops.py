@@ -21,7 +21,7 @@ from disttrain.routes.base import RouteSetup
 from disttrain.routes.choice import route_for
 from disttrain.routes.fsdp2.inner import default_all_gather, fsdp_groups_of
 from disttrain.routes.full_shard.all_gather import gathered_weights_of
-from disttrain.routes.shard_exchange import hosts, weights as changes
+from disttrain.routes.shard_exchange import hosts
 from tests.integrations.fixed_sites import weights_of
 from tests.optim.sharded_modules import mesh_of
 
@@ -39,7 +39,7 @@ def small_messages():
     """Lets a small block have several messages, pieces and batches of hosts."""
     with (
         patch.object(messages, "MOST_ENTRIES", 2**11),
-        patch.object(changes, "PIECE_BYTES", 2**13),
+        patch.object(hosts, "PIECE_BYTES", 2**13),
         patch.object(hosts, "STAGED_BYTES", 2**14),
     ):
         yield

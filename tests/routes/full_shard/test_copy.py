@@ -180,11 +180,11 @@ def with_one_busy_process(world):
     on_hosts_of(2)
     with Loop(QUANTIZED, WIDE) as loop:
         loop.evaluate()
-        before = bytes_leaving_the_host(2), loop.route.traffic.host_bytes
+        before = bytes_leaving_the_host(2), loop.route.world.traffic.host_bytes
         for parameter in loop.model.parameters() if world.rank == 1 else ():
             shard_of(parameter.data).normal_()
         loop.evaluate()
-        return bytes_leaving_the_host(2) - before[0], loop.route.traffic.host_bytes - before[1], len(loop.weights())
+        return bytes_leaving_the_host(2) - before[0], loop.route.world.traffic.host_bytes - before[1], len(loop.weights())
 
 
 def test_messages_are_not_padded_and_every_process_counts_its_hosts(workers):
@@ -244,7 +244,7 @@ def under_a_configs_autocast(world):
             loop.undo.callback(route.close)
             with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
                 loop.train(3)
-            ends.append((loop.weights(), sum(rows.nbytes for rows in loop.copies()) or route.traffic.host_bytes))
+            ends.append((loop.weights(), sum(rows.nbytes for rows in loop.copies()) or route.world.traffic.host_bytes))
     for (in_float32, whole_bytes), (in_bfloat16, half_bytes) in (ends[:2], ends[2:]):
         assert torch.equal(in_bfloat16, in_float32)
         assert half_bytes < 0.7 * whole_bytes
