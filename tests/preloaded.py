@@ -22,7 +22,7 @@ preload(
     "disttrain.elastic_runs.sites.joining",
     *strategies.modules.values(),
     "disttrain.recording.report",
-    "disttrain.training.worker.inner_fsdp",
+    "disttrain.training.worker.group_process",
     "disttrain.driver.optimizers.zero",
     "disttrain.launch.worker",
     "disttrain.training.federated.consortium.owner_command",

@@ -173,8 +173,8 @@ def workers_models(run: Path, step: int | None, warn: Callable[[str], None]) -> 
     config = _config(run)
     store = CheckpointStore(RunFolder(run).checkpoints, 0, lambda: [0], token="")  # only to read
     step = _readable(store, run, step, warn)
-    if config.has_shards:
-        setting = "training.sharding" if config.is_sharded else "strategy.inner"
+    if config.is_sharded:
+        setting = "strategy.inner" if config.shards_in_groups else "training.sharding"
         raise UserError(f"with {setting}=fsdp, workers of {run} have no whole models to merge: its model.safetensors is one")
     try:
         shared = store.shared(step)

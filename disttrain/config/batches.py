@@ -11,7 +11,6 @@ from disttrain.config.schema import TrainingConfig
 from disttrain.core.errors import UserError
 from disttrain.driver.balance.settings import BatchRules
 from disttrain.strategies.base import Strategy
-from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.data import Order
 from disttrain.worlds.process.differences import refuse_differences
 
@@ -25,23 +24,21 @@ def batch_rules(config: RunConfig, module: nn.Module, strategy: Strategy, num_pr
     slot = config.training.batch_size // strategy.world.size
     has_norm = any(isinstance(layer, _BatchNorm) for layer in module.modules())
     passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
-    if rounds_of(strategy).sharded or any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
-        refuse_differences(strategy.world, "passes", passes, "Under inner=fsdp or SyncBatchNorm, give every host the same")
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
+        refuse_differences(strategy.world, "passes", passes, "Under SyncBatchNorm, give every host the same")
     own = passes | {"processes": num_processes}
     everybody = strategy.world.exchange_metadata(own)[: strategy.world.size] if has_norm else [own]
     needed = 2 * max(each["processes"] for each in everybody) if has_norm else 1
     least = min(needed, slot // max(each["training.gradient_accumulation"] for each in everybody))
-    return BatchRules(config.training.shares, slot, least, _why_equal(config, module, strategy))
+    return BatchRules(config.training.shares, slot, least, _why_equal(config, module))
 
 
-def _why_equal(config: RunConfig, module: nn.Module, strategy: Strategy) -> str:
+def _why_equal(config: RunConfig, module: nn.Module) -> str:
     """Returns the reason why all workers must have equal shares; empty if there is none."""
     if config.training.own_data:
         return "training.own_data=true leaves each host its own samples"
     if config.partition.name != "none":
         return f"partition.name={config.partition.name} gives each worker samples of its own"
-    if rounds_of(strategy).sharded:
-        return "strategy.inner=fsdp needs all workers of a group in every pass"
     if any(isinstance(layer, nn.SyncBatchNorm) for layer in module.modules()):
         return "SyncBatchNorm needs all workers in every pass"
     return ""

@@ -68,6 +68,10 @@ def check_strategy(strategy: StrategyConfig) -> None:
         raise ValueError(f"sharding=fsdp: {error}") from None
 
 
+def _shards_in_groups(strategy: StrategyConfig | None) -> bool:
+    return getattr(strategy, "inner", None) == "fsdp"
+
+
 Count = Annotated[int, Field(ge=1)]
 CountOrZero = Annotated[int, Field(ge=0)]
 Text = Annotated[str, Field(min_length=1)]
@@ -332,6 +336,8 @@ class RunConfig(Config):
     @classmethod
     def _can_be_sharded(cls, value: TrainingConfig, info: ValidationInfo) -> TrainingConfig:
         if value.sharding == "none":
+            if _shards_in_groups(info.data.get("strategy")) and getattr(info.data.get("optimizer"), "sharding", None):
+                raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
             return value
         if value.compile or value.precision == "fp16":
             raise ValueError(f"sharding={value.sharding} works neither with compile=true nor with precision=fp16: remove that")
@@ -352,8 +358,10 @@ class RunConfig(Config):
             raise ValueError("directory is needed for training.resume=auto; without one, every run gets a new folder")
         if isinstance(value, LaunchConfig) and training.compile and value.emulated_step_time is not None:
             raise ValueError("emulated_step_time runs no model that training.compile=true could compile: remove one of them")
-        if isinstance(value, LaunchConfig) and training.sharding != "none" and value.emulated_step_time is not None:
-            raise ValueError("emulated_step_time runs no model that training.sharding=fsdp could divide: remove one of them")
+        is_sharded = training.sharding != "none" or _shards_in_groups(info.data.get("strategy"))
+        if isinstance(value, LaunchConfig) and is_sharded and value.emulated_step_time is not None:
+            setting = "strategy.inner" if training.sharding == "none" else "training.sharding"
+            raise ValueError(f"emulated_step_time runs no model that {setting}=fsdp could divide: remove one of them")
         return value
 
     def in_new_folder(self, name: str | None = None) -> "RunConfig":
@@ -362,22 +370,29 @@ class RunConfig(Config):
         return self.model_copy(update={"run": RunFolderConfig(name=name), "training": training})
 
     @property
+    def shards_in_groups(self) -> bool:
+        """Whether ``strategy.inner=fsdp`` makes a sharded worker of every ``strategy.group_size`` processes."""
+        return _shards_in_groups(self.strategy)
+
+    @property
     def is_sharded(self) -> bool:
-        return self.training.sharding != "none"
+        return self.training.sharding != "none" or self.shards_in_groups
 
     @property
     def workers_strategy(self) -> StrategyConfig:
         """The strategy between workers. A full shard is one worker, whose route has the config's strategy instead."""
-        return DDPConfig(buffers=self.strategy.buffers) if self.training.sharding == "full" else self.strategy
-
-    @property
-    def has_shards(self) -> bool:
-        """Whether FSDP divides the model: inside a worker, or among the workers of a replica group."""
-        return self.is_sharded or getattr(self.strategy, "inner", None) == "fsdp"
+        if self.training.sharding == "full":
+            return DDPConfig(buffers=self.strategy.buffers)
+        return self.strategy.model_copy(update={"group_size": 1}) if self.shards_in_groups else self.strategy
 
     def workers_of(self, processes: int) -> int:
-        """Returns the number of workers that ``processes`` processes on one host form: one, if they shard a model."""
-        return 1 if self.is_sharded else processes
+        """Returns the number of workers that ``processes`` processes form. Under ``training.sharding``, they are of one host."""
+        if not self.shards_in_groups:
+            return 1 if self.is_sharded else processes
+        with users_mistakes("strategy: "):
+            self.strategy.check_world(processes)
+        group_size: int = self.strategy.group_size  # type: ignore[attr-defined]
+        return processes // group_size
 
     def check_world(self, world_size: int) -> None:
         """Raises a UserError unless ``world_size`` workers can start: with this strategy, batch size and best metric."""
@@ -411,7 +426,7 @@ class RunConfig(Config):
         """Returns the precision in which a worker computes on ``device``, provided that its model does not overflow in it."""
         if self.training.precision == "auto" and isinstance(self.strategy.build(), ForwardOnly):
             return Precision("fp32", "this strategy compares losses that 16 bits cannot tell apart")
-        return self.training.precision_on(device, may_scale=not self.has_shards)
+        return self.training.precision_on(device, may_scale=not self.is_sharded)
 
     def build_strategy(self) -> Strategy:
         strategy = self.workers_strategy.build()

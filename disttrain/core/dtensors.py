@@ -51,3 +51,9 @@ def in_any_process(is_true: bool, tensors: Iterable[Tensor]) -> bool:
     own = torch.full([1] * like.dim(), float(is_true), device=like.device)
     flags = type(like).from_local(own, like.device_mesh, like.placements)  # a DTensor with one entry for each shard
     return bool(gathered(flags).any())
+
+
+def class_name_of(module: nn.Module) -> str:
+    """Returns the name of a module's own class. ``fully_shard`` replaces that class by a subclass with a prefix."""
+    name = type(module).__name__
+    return name.removeprefix("FSDP") if module in fsdp_modules_of(module) else name

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from disttrain.core.dtensors import class_name_of
 from disttrain.core.errors import UserError
 from disttrain.core.summary import MEASURED
 from disttrain.core.waits import Cause
@@ -101,8 +102,11 @@ class Account:
 
     def finalize_buffers(self, batches: Iterator[Any] | None = None) -> None:
         """Sets the final model's buffers, as ``strategy.buffers`` says."""
-        policy = buffer_policy(self.attached.strategy)
-        self.world.once(lambda world: finalize_buffers(policy, self.attached.module, None, world, batches, on_all=False))
+        policy, module = buffer_policy(self.attached.strategy), self.attached.module
+        if policy == "recalibrate":  # it sends nothing between workers, but its passes need all processes of a sharded one
+            finalize_buffers(policy, module, None, self.world, batches)
+        else:
+            self.world.once(lambda world: finalize_buffers(policy, module, None, world, batches))
 
     # --- validation on a site's own data -----------------------------------------------------------------------------
 
@@ -175,6 +179,6 @@ def summary_of(
         "final_loss": last.get("loss"),
         "validation_loss": last.get("validation_loss"),
         **{name: value for name, value in last.items() if name.startswith(MEASURED)},
-        "model": module if isinstance(module, str) else type(module).__name__,
+        "model": module if isinstance(module, str) else class_name_of(module),
         "peak_memory_bytes": peak_memory_bytes(device),
     }

@@ -293,7 +293,7 @@ STOP_SECONDS = 30.0
 def train(command: Sequence[str], folder: Path, workers: int, max_restarts: int, is_sharded: bool | None = False) -> int:
     """Runs ``workers`` processes to their end; returns the exit code. ``command`` is what follows ``python``.
 
-    ``is_sharded`` is whether the processes form one sharded worker. It is None for a script, which decides that itself.
+    ``is_sharded`` is whether the processes form one sharded worker. It is None for groups, and for a script, which decides that.
     """
     stop = StopRequest().listen()
     write_line(f"starting {_describe_workers(workers, is_sharded)}; run folder {folder}")  # torch's import takes long

@@ -61,7 +61,7 @@ def work(arguments: Sequence[str], stop_request: StopRequest, place: RankInfo | 
         from disttrain.training.worker.session import Session
 
         loaded = load_config(own_or_example(arguments[0]), arguments[1:])
-        has_shards = loaded.config.has_shards
+        has_shards = loaded.config.is_sharded
         folder = None if loaded.config.run.directory is None else Path(loaded.config.run.directory)
         has_joined = info.rank >= info.world_size
         if has_joined:  # so no launcher has checked the files and logged the result

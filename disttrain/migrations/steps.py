@@ -201,8 +201,16 @@ def _with_exact_weights(tree: Stored) -> Stored:
     return tree | {"strategy": strategy | {"weight_bits": "exact"}}
 
 
+def _without_a_pull_in_groups(tree: Stored) -> Stored:
+    """Under inner=fsdp, no process had the whole matrices that thin_link's momentum pull needs."""
+    strategy = tree.get("strategy")
+    if not isinstance(strategy, dict) or (strategy.get("name"), strategy.get("inner")) != ("thin_link", "fsdp"):
+        return tree
+    return tree | {"strategy": strategy | {"momentum_pull": 0}}
+
+
 def config_of_0_5(tree: Stored, fresh: Fresh = None) -> Stored:
-    return _with_exact_weights(_with_whole_rounds(_with_its_guesses(_federated_of_0_5(tree))))
+    return _without_a_pull_in_groups(_with_exact_weights(_with_whole_rounds(_with_its_guesses(_federated_of_0_5(tree)))))
 
 
 def assumed_direction(metric: str) -> str:

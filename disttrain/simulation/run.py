@@ -63,7 +63,7 @@ def check(loaded: LoadedConfig, workers: int, may_use_gpu: bool = True) -> None:
         problems.append("checkpoint.best: a simulation keeps only its last weights: set it to null")
     if config.training.own_data:
         problems.append("training.own_data: a simulation has one host's data: set it to false, and divide them by a partition")
-    if config.is_sharded:
+    if config.training.sharding != "none":
         problems.append("training.sharding: a simulated worker is one row, with the result of a sharded one: set it to none")
     if config.training.compile:
         problems.append("training.compile: a simulation computes all workers' gradients at once, uncompiled: set it to false")

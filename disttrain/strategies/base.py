@@ -233,13 +233,10 @@ def buffer_policy(strategy: Strategy) -> Literal["local", "average", "recalibrat
     return strategy.config.buffers if isinstance(strategy.config, StrategyConfig) else "local"
 
 
-def share_of_ddp(strategy: Strategy, sent: int, shards: int = 1) -> str:
-    """Compares the bytes that a worker sends in a round with DDP's, for a strategy's description.
-
-    ``shards`` is the number of workers whose vectors together are one model. It exceeds 1 only under ``inner=fsdp``.
-    """
+def share_of_ddp(strategy: Strategy, sent: int) -> str:
+    """Compares the bytes that a worker sends in a round with DDP's, for a strategy's description."""
     entry_bytes = 2 if strategy.context.weights_have_16_bits else strategy.x.element_size()
-    gradient_bytes = entry_bytes * shards * strategy.world.part.whole(strategy.layout).numel
+    gradient_bytes = entry_bytes * strategy.world.part.whole(strategy.layout).numel
     ddp_bytes = strategy.period * all_reduce_wire_bytes(gradient_bytes, strategy.world.size)
     return f", {100 * sent / ddp_bytes:.3g}% of DDP's" if ddp_bytes else ""
 

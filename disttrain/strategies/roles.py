@@ -42,8 +42,6 @@ class Rounds(ABC):
     period: int
     group_size: int = 1
     """The number of workers that train as one replica. It must divide the number of all workers."""
-    sharded: bool = False
-    """Whether a worker holds only a part of the parameters, and gathers the rest in every pass."""
     optional_state: ClassVar[tuple[str, ...]] = ()
     """Entries of ``shared`` that a saved state may have or lack, depending on the optimizer that has begun its run."""
 

@@ -80,7 +80,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
     def _make_groups(self, world: World) -> None:
         if self.group_size == 1:
             self.groups = None
-        elif self.groups is None or self.groups.group_size != self.group_size:  # under inner=fsdp, the driver has made them
+        elif self.groups is None or self.groups.group_size != self.group_size:
             self.groups = HostWorld(world, self.group_size)
 
     @property
@@ -90,12 +90,12 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     @property
     def has_parts(self) -> bool:
-        """Whether each worker of a group has the whole model, and sends a part. False without groups, and under inner=fsdp."""
-        return self.groups is not None and self.groups.has_one_vector
+        """Whether there are groups, of which each worker has the whole model and sends a part."""
+        return self.groups is not None
 
     @property
     def equal_workers(self) -> int:
-        return self.group_size if self.has_parts else 1
+        return self.group_size
 
     @property
     def gradient_lanes(self) -> Sequence[Lane]:

@@ -33,9 +33,9 @@ def weigher(objective: Objective, dataset: Dataset) -> Weigh:
 def batch_groups(strategy: Strategy, workers: Sequence[int]) -> list[list[int]]:
     """Groups the workers that share a batch in the next step. A worker that makes a local step is alone."""
     rounds = rounds_of(strategy)
-    if not (strategy.gradients_due or rounds.sharded or isinstance(strategy, ForwardOnly)):  # FSDP averages in sharded groups
+    if not (strategy.gradients_due or isinstance(strategy, ForwardOnly)):
         return [[worker] for worker in workers]
-    if not (rounds.gradient_lanes or rounds.sharded):
+    if not rounds.gradient_lanes:
         return [list(workers)]
     return [list(group) for _, group in groupby(workers, lambda worker: worker // rounds.group_size)]
 

@@ -84,7 +84,7 @@ def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
         return GroupLanes([inside], [across], num_parts=1)
     if group_size == 1:
         return None
-    return in_groups(world, group_size, num_parts=group_size, in_step=True)
+    return in_groups(world, group_size, in_step=True)
 
 
 def sends_directly(world: World) -> bool:
@@ -98,7 +98,7 @@ def lanes_without_groups(world: World) -> GroupLanes:
     return GroupLanes([], [world.lane("steps across", in_step=True)], num_parts=1)
 
 
-def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> GroupLanes:
+def in_groups(world: World, group_size: int, in_step: bool) -> GroupLanes:
     """Creates the lanes of groups of consecutive workers.
 
     ``in_step`` says that the groups exchange in every step, and so by nccl between GPUs. Otherwise gloo carries what leaves a
@@ -107,7 +107,7 @@ def in_groups(world: World, group_size: int, num_parts: int, in_step: bool) -> G
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", in_step=True)
     across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)
-    return GroupLanes(inside, across, num_parts)
+    return GroupLanes(inside, across, num_parts=group_size)
 
 
 def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:

@@ -26,16 +26,11 @@ class HostWorld(World):
     A tensor has a row for each host in this process. The row holds the parts of this process's ``local_ranks``, one after
     another. A real process has one host and one local rank, and a simulation has all of both. The primitives block, so call them
     in a job of one of the ``world``'s lanes.
-
-    Args:
-        has_shards: whether FSDP has made the parts already, so that the workers of a host have different vectors.
     """
 
-    def __init__(self, world: World, group_size: int, has_shards: bool = False) -> None:
-        num_parts = 1 if has_shards else group_size
-        self.group_lanes = in_groups(world, group_size, num_parts, in_step=False)
+    def __init__(self, world: World, group_size: int) -> None:
+        self.group_lanes = in_groups(world, group_size, in_step=False)
         self.group_size = group_size
-        self.has_one_vector = not has_shards
         self.local_ranks = range(min(self.group_lanes.across), max(self.group_lanes.across) + 1)
         self._across = list(self.group_lanes.across.values())
         # over_parts() may run in a job, so it needs a lane of its own. A lane has rows only in its members' processes.

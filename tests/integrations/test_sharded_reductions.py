@@ -9,28 +9,35 @@ import torch
 from torch import nn
 
 import disttrain
-from disttrain.config import RunConfig
-from disttrain.optim import SGDConfig
-from disttrain.strategies import LocalSGDConfig
-from disttrain.training.worker.assembly import assemble
 from tests.integrations.fixed_sites import TWO_BY_TWO, sharded, site_and_mesh
 from tests.integrations.hosts import said
 from tests.integrations.sharded_site import a_line
 from tests.optim.sharded_modules import mesh_of
 from tests.sockets import bytes_sent, bytes_sent_at_the_end
+from tests.training.groups import run_in_groups
 from tests.training.script_models import Experts, needs_unused_parameters
 
 slow = pytest.mark.slow
+
+
+def prepared_in_a_group(folder, model):
+    run = run_in_groups(folder)
+    run.prepare(model)
+    return run.finish
+
+
+def in_processes(workers, launched, size, function, folder, door):
+    """A run connects its processes itself."""
+    return launched(size, function, None, folder, door) if door == "inner=fsdp" else workers(size, function, folder, door)
 
 
 def gradients_of_experts(world, folder, door):
     """The first expert sees only ones, and the second only twos."""
     torch.manual_seed(0)
     os.chdir(folder)
-    model = Experts(world.rank % 2)
+    model = Experts(int(os.environ["RANK"]) % 2 if world is None else world.rank % 2)
     if door == "inner=fsdp":
-        config = RunConfig(strategy=LocalSGDConfig(period=4, group_size=2, inner="fsdp"), optimizer=SGDConfig())
-        end = assemble(config, config.strategy.build(), world, model, None).detach
+        end = prepared_in_a_group(folder, model)
     else:
         sharded(model, site_and_mesh(TWO_BY_TWO)[1] if door == "sites" else mesh_of(2))
         optimizer, line = torch.optim.SGD(model.parameters()), a_line(folder) if door == "join" else None
@@ -43,9 +50,9 @@ def gradients_of_experts(world, folder, door):
 
 @needs_unused_parameters
 @pytest.mark.parametrize("door", ["plain", *(pytest.param(each, marks=slow) for each in ("join", "sites", "inner=fsdp"))])
-def test_processes_may_use_different_experts(workers, tmp_path, monkeypatch, door):
+def test_processes_may_use_different_experts(workers, launched, tmp_path, monkeypatch, door):
     monkeypatch.chdir(tmp_path)
-    first, *_ = workers(4 if door == "sites" else 2, gradients_of_experts, tmp_path, door)
+    first, *_ = in_processes(workers, launched, 4 if door == "sites" else 2, gradients_of_experts, tmp_path, door)
     assert first == [[0.5], [1.0]]
 
 
@@ -103,14 +110,13 @@ class Routed(nn.Module):
         return sum((self.experts[name] if name in self.experts else self.blocks[0])(x).sum() for name in names)
 
 
-def experts_with_gradients(world, door):
+def experts_with_gradients(world, folder, door):
     """Returns each step's gradients by expert. A pass names the experts that each of two processes uses."""
     from torch.distributed.fsdp import fully_shard
 
     model, found = Routed(), []
     if door == "inner=fsdp":
-        config = RunConfig(strategy=LocalSGDConfig(period=4, group_size=2, inner="fsdp"), optimizer=SGDConfig())
-        end = assemble(config, config.strategy.build(), world, model, None).detach
+        end = prepared_in_a_group(folder, model)
     else:
         for part in (*model.blocks, model):
             fully_shard(part, mesh=mesh_of(2))
@@ -119,7 +125,7 @@ def experts_with_gradients(world, door):
     def step(*passes, syncs=True, set_to_none=True):
         for number, names in enumerate(passes, 1):
             model.set_requires_gradient_sync(syncs or number == len(passes))
-            loss = model(torch.ones(1, 5), names[world.rank])
+            loss = model(torch.ones(1, 5), names[torch.distributed.get_rank()])
             if number == 1:
                 model.reshard()
                 model.zero_grad(set_to_none)  # between forward and backward, as many loops do
@@ -138,6 +144,6 @@ def experts_with_gradients(world, door):
 
 @needs_unused_parameters
 @pytest.mark.parametrize("door", ["plain", pytest.param("inner=fsdp", marks=slow)])
-def test_a_parameter_that_no_process_has_used_gets_no_gradient(workers, door):
+def test_a_parameter_that_no_process_has_used_gets_no_gradient(workers, launched, tmp_path, door):
     expected = [{"a": 0.5, "b": 0.5, "d": 1}, {"a": 1}, {"a": 0.5, "b": 0.5, "c": 1}, {"a": 1.5, "b": 0.5}, {"a": 1, "b": 0}]
-    assert workers(2, experts_with_gradients, door) == [expected] * 2
+    assert in_processes(workers, launched, 2, experts_with_gradients, tmp_path, door) == [expected] * 2

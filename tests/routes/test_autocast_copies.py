@@ -12,12 +12,9 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 import disttrain
-from disttrain.config import RunConfig
-from disttrain.optim import SGDConfig
-from disttrain.strategies import LocalSGDConfig
 from disttrain.tasks.models import recomputation
-from disttrain.training.worker.assembly import assemble
 from tests.optim.sharded_modules import mesh_of
+from tests.training.groups import run_in_groups
 from tests.training.host_runs import SHARDED, in_turn, succeed
 from tests.training.small_run import write_config
 
@@ -115,16 +112,15 @@ def test_attach_holds_few_copies(workers, way):
     assert 0 < max(workers(2, under_attach, way)) <= MOST_BYTES
 
 
-def in_a_group(world, way):
-    strategy = LocalSGDConfig(period=4, group_size=2, inner="fsdp")
-    config = RunConfig(strategy=strategy, optimizer=SGDConfig(), training={"precision": "bf16"})
-    return bytes_per_parameter(assemble(config, strategy.build(), world, Deep(way=way), None).model)
+def in_a_group(folder, way):
+    run = run_in_groups(folder, bf16=True)
+    return bytes_per_parameter(run.prepare(Deep(way=way))[0])
 
 
 @slow
 @pytest.mark.parametrize("way", ["kept", "recomputed"])
-def test_a_group_holds_few_copies(workers, way):
-    assert 0 < max(workers(2, in_a_group, way)) <= MOST_BYTES
+def test_a_group_holds_few_copies(launched, tmp_path, way):
+    assert 0 < max(launched(2, in_a_group, tmp_path, way)) <= MOST_BYTES
 
 
 def under_run(folder, way):

@@ -179,7 +179,7 @@ def test_a_checkpoint_does_not_end_a_site_under_gossip_that_is_about_to_recover(
 @pytest.mark.slow
 def test_a_sharded_group_cannot_span_hosts_with_their_own_data(launched, hosts: Path) -> None:
     said = launched(2, with_its_own_file, hosts, "strategy={name: diloco, period: 4, group_size: 2, inner: fsdp}")
-    assert all("the workers of a group need the same data" in each for each in said)
+    assert all("the processes of a sharded worker" in each for each in said)
 
 
 def in_a_common_folder(config: Path, folder: Path, *overrides: str) -> str:

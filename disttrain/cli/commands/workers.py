@@ -81,7 +81,8 @@ def train(
         command = [*supervision.WORKER, path, *with_directory(overrides, loaded, folder)]
         if elastic:
             return raise_on_user_error(elastic_run.train(command, folder.path, loaded.config, workers, options, max_restarts))
-        return raise_on_user_error(supervision.train(command, folder.path, workers, max_restarts, loaded.config.is_sharded))
+        is_sharded = None if loaded.config.shards_in_groups else loaded.config.is_sharded
+        return raise_on_user_error(supervision.train(command, folder.path, workers, max_restarts, is_sharded))
 
 
 def attach(
@@ -196,7 +197,7 @@ def emulate(
         return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)
     overrides = (*overrides, *settings(step_time, speeds_of(speeds, workers)))
     loaded = _checked(path, overrides, workers)
-    if loaded.config.is_sharded:
+    if loaded.config.training.sharding != "none":
         raise UserError(
             "emulate gives each process a link of its own, and training.sharding=fsdp makes one worker of them: remove it"
         )

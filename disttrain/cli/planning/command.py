@@ -119,7 +119,7 @@ def plan(
     """With a ``zero_stage``, the config must have ``training.sharding=full``."""
     display, strategy = Display(0, speaks=True), loaded.config.strategy
     loaded.print_notices()
-    if getattr(strategy, "inner", None) == "fsdp" and num_workers > 1:
+    if loaded.config.shards_in_groups and num_workers > 1:
         raise UserError("strategy.inner=fsdp also exchanges parameters inside the model, which no plan sees: set it to ddp")
     is_grouped = devices is None and not loaded.config.is_sharded
     num_workers, devices = workers_and_devices(loaded.config, num_workers, devices)

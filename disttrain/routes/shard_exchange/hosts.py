@@ -29,7 +29,7 @@ class HostGroups:
     """
 
     def __init__(self, world: World, per_host: int) -> None:
-        group_lanes = in_groups(world, per_host, num_parts=per_host, in_step=True)  # used in every step, so by nccl
+        group_lanes = in_groups(world, per_host, in_step=True)  # used in every step, so by nccl
         [inside] = group_lanes.inside
         [across] = group_lanes.across.values()
         assert isinstance(inside, TorchLane)

@@ -50,7 +50,7 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     long_rounds: Literal["fragments", "whole"] = "fragments"
     """How rounds of 5 steps or more are exchanged. fragments: the run goes on as thin_link can, with the signs of eight parts of
     the model in turn. An elastic run with fits_link begins so. whole: as short rounds are, which can end behind one
-    worker. That is the default with inner=fsdp, and if you set the compressor, the feedback, warmup_rounds or the outer step."""
+    worker. That is the default if you set the compressor, the feedback, warmup_rounds or the outer step."""
     period: int = Field(1, ge=1)
     """Local steps in a round; with fits_link, the fewest."""
     compressor: Compressor = RowColumn(bits=2)
@@ -74,14 +74,14 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
             return AS_IN_THE_PAPER
         if given.get("reducer") == "all_reduce":  # compressed payloads cannot be summed
             return {"compressor": Identity(), "long_rounds": "whole"}
-        if given.get("inner") == "fsdp" or not given.keys().isdisjoint(OF_WHOLE_ROUNDS):
+        if not given.keys().isdisjoint(OF_WHOLE_ROUNDS):
             return {"long_rounds": "whole"}
         return {}
 
     def check_settings(self) -> None:
         super().check_settings()
-        if self.long_rounds == "fragments" and (self.inner == "fsdp" or self.reducer == "all_reduce" or not self.keeps_progress):
-            raise ValueError("long_rounds=fragments does not work with keeps_progress=false, inner=fsdp or reducer=all_reduce: "
+        if self.long_rounds == "fragments" and (self.reducer == "all_reduce" or not self.keeps_progress):
+            raise ValueError("long_rounds=fragments does not work with keeps_progress=false or reducer=all_reduce: "
                              "set long_rounds=whole")  # fmt: skip
 
     @property

@@ -38,7 +38,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     no groups."""
     inner: Literal["ddp", "zero1", "fsdp"] = "ddp"
     """What the members of a group divide among them. ddp: only the batch. zero1: also the optimizer's state (arXiv 1910.02054).
-    fsdp: also trained parameters and gradients (arXiv 2304.11277); training.sharding=fsdp does more.
+    fsdp: also trained parameters and gradients (arXiv 2304.11277). A group is then one worker, as under training.sharding=fsdp.
     With training.precision=bf16, fsdp then computes with all parameters of a block rounded to bf16."""
     find_unused_parameters: bool = False
     """Set this if some parameters get no gradient in some steps of the warm-up or of a group."""
@@ -56,7 +56,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     @property
     def has_ddp(self) -> bool:
         """Whether torch's DDP averages gradients in some steps."""
-        return self.inner != "fsdp" and (self.warmup_steps > 0 or (self.group_size or 1) > 1)
+        return self.warmup_steps > 0 or (self.group_size or 1) > 1
 
     @property
     def compresses(self) -> bool:
@@ -72,14 +72,6 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         if self.find_unused_parameters and not self.has_ddp and self.group_size is not None:
             raise ValueError("find_unused_parameters=true is for gradients that DDP averages, in warmup_steps or in groups")
 
-    # Each keyword is a setting's name, and its value says whether the setting is used.
-    def refuse_with_rows(self, **needs_whole_matrices: bool) -> None:
-        """Raises a ValueError if a setting that needs whole matrices is used with ``inner=fsdp``, which shards their rows."""
-        for name, is_used in needs_whole_matrices.items():
-            if is_used and self.inner == "fsdp":
-                raise ValueError(f"{name}={getattr(self, name)} needs whole matrices, and inner=fsdp exchanges each member's "
-                                 "rows: set training.sharding=fsdp in place of inner and group_size")  # fmt: skip
-
     def check_world(self, world_size: int) -> None:
         check_division(world_size, self.group_size or 1)
 
@@ -88,7 +80,8 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
         if self.warmup_steps:
             for capability in (Capability.FIXED_MEMBERS, Capability.WHOLE_MODEL):
                 yield Need(capability, f"warmup_steps={self.warmup_steps}", "torch's DDP makes them", "set warmup_steps=0")
-        yield from needs_of_compression(self)
+        if self.inner != "fsdp":  # groups are equal, so no process has to join the others' payloads
+            yield from needs_of_compression(self)
         if not getattr(self.build(), "is_separable", False):  # the method does not support sharded workers
             yield Need(Capability.WHOLE_MODEL, f"name={self.name}")
 

@@ -117,4 +117,3 @@ class StreamingDiLoCoConfig(DiLoCoConfig):
             raise ValueError(f"delay={self.delay} must be less than period={self.period}; for a whole round of delay use co2")
         if self.fragments > self.period:
             raise ValueError(f"fragments={self.fragments} must be at most period={self.period}, for one is exchanged in a step")
-        self.refuse_with_rows(fragments=self.fragments > 1)

@@ -13,12 +13,11 @@ is applied. Begin to read at ``after_step``, which the driver calls.
 A delta is the parameters at a round's start minus those at its end, in float32. If all workers began at the same anchor, the mean
 delta is equivalent to the mean of the parameters. But it has smaller rounding errors, and can be compressed.
 
-In shapes, ``d_f`` is a fragment's number of entries. A process may hold or send less than all of them, in three ways:
+In shapes, ``d_f`` is a fragment's number of entries. A process may hold or send less than all of them, in two ways:
 
 - A group of workers averages gradients in every step, and so has one model (``has_parts``). Each member keeps and sends only its
   part of the deltas and of their error feedback: ``parts[f].own`` cuts that out, and ``parts[f].whole`` gathers it again. The
   anchor and the outer momentum stay whole, so that any worker can evaluate or export the model without the others.
-- Under ``inner=fsdp``, each member of a group has only some rows of each matrix, also in its anchor (``_has_own_rows``).
 - A sharded worker has several processes, each with a ``part`` of the model. ``layout`` and ``fragments`` then describe this
   process's vector, and ``whole_layout`` and ``whole_fragments`` the model.
 """
@@ -103,7 +102,6 @@ class LocalUpdates(HasStateLayouts, InRounds):
         super().__init__(config)
         self.outer = config.outer
         self.group_size = config.group_size or 1
-        self.sharded = config.inner == "fsdp"
         delay, self.num_fragments, self.mix = config.landing
         self.timetable = Timetable(config.period, delay)
         self.averages_gradients = config.has_ddp
@@ -145,7 +143,7 @@ class LocalUpdates(HasStateLayouts, InRounds):
     def _parts_of(self, fragment: Fragment, whole: Fragment) -> SentParts:
         """Returns how a group divides a fragment among its members; ``Uncut`` if this process sends all that it has."""
         layout = fragment.layout
-        if self.groups is None or not self.has_parts:
+        if self.groups is None:
             return Uncut(layout, whole.layout)
         if not self.config.compresses:
             return VectorParts(layout, self.groups)
@@ -476,10 +474,6 @@ class LocalUpdates(HasStateLayouts, InRounds):
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> str:
         """Makes the mean of the workers' models the anchor, and drops what is in flight. The outer momentum stays."""
-        if self._has_own_rows:
-            # The anchor was saved in `local`, so it is not restored yet.
-            for name in self._common_state.keys() & saved[0].keys():
-                self._common_state[name].copy_(saved[0][name])
         self._pending.drop()
         for mean in self._means:
             for kind in mean.feedback.shared:  # EF21's mean estimate must match the workers' own, which begin at zero
@@ -509,23 +503,10 @@ class LocalUpdates(HasStateLayouts, InRounds):
             mean.lose_estimates(row)
 
     @property
-    def _has_own_rows(self) -> bool:
-        """Whether a group's members hold different rows of the matrices, as under ``inner=fsdp``."""
-        return self.groups is not None and not self.groups.has_one_vector
-
-    @property
     def shared(self) -> dict[str, Tensor]:
         """The saved state that is equal on all workers. What differs between a group's members is in :attr:`local` instead."""
-        if self._has_own_rows:
-            return {}
-        if self.has_parts:
-            return self._common_state
-        return self._common_state | self._state_of_the_means
-
-    @property
-    def _common_state(self) -> dict[str, Tensor]:
-        """The state that is equal on all workers, or under ``inner=fsdp`` on all workers that hold the same rows."""
-        return {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
+        common = {"anchor": self.anchor, "momentum": self.momentum, "steps": self._steps}
+        return common if self.has_parts else common | self._state_of_the_means
 
     @property
     def _state_of_the_means(self) -> dict[str, Tensor]:
@@ -540,8 +521,6 @@ class LocalUpdates(HasStateLayouts, InRounds):
             states["sent"] = self.sent
         if self.groups is not None:
             states |= self._state_of_the_means
-        if self._has_own_rows:
-            states |= self._common_state
         return states
 
     @property
@@ -567,7 +546,7 @@ class LocalUpdates(HasStateLayouts, InRounds):
     def description(self) -> str:
         sent = self._round_bytes
         compressed = f"{self._means[0].description}, " if self._means else ""
-        share = share_of_ddp(self, sent, shards=self.group_size if self._has_own_rows else 1)
+        share = share_of_ddp(self, sent)
         delay = "1 step" if self.delay == 1 else f"{self.delay} steps"
         how = "waited for" if self.delay == 0 else f"applied {delay} later"
         every = "step" if self.period == 1 else f"{self.period} local steps"

@@ -111,5 +111,3 @@ class ThinLinkConfig(LocalUpdatesConfig, FollowingDefaults):
             raise ValueError(f"delay={self.delay} must be at most period={self.period}: one exchange is on its way at a time")
         if not (self.waits or self.delay):
             raise ValueError("waits=false lets means land late, and delay=0 at once: set delay=1, or remove waits")
-        self.refuse_with_rows(fragments=self.fragments > 1, isotropic=self.isotropic, momentum_pull=bool(self.momentum_pull))
-        self.refuse_with_rows(refines_steps=self.refines_steps)

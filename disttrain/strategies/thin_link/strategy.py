@@ -151,7 +151,7 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         super().register_optimizer(optimizer)
         own_kind = self.context.optimizer_kind.find(optimizer)
         run_kind = self.context.validity.optimizer or own_kind
-        may_pull = self.config.momentum_pull != 0 and self.part.has_all_rows  # the pull needs whole matrices
+        may_pull = self.config.momentum_pull != 0
         self._run_has_pull = run_kind.is_muon and may_pull
         if not isinstance(optimizer, OrthogonalMomentum):
             if self.config.momentum_pull and not run_kind.is_muon:
@@ -397,8 +397,6 @@ class ThinLink(ToleratesLateRounds, LocalUpdates):
         return 1 if has_unsent_steps else 0
 
     def _was_last_mean_negligible(self, fragment: Fragment) -> bool:
-        if not self.part.has_all_rows:  # workers with different rows of the matrices would disagree
-            return False
         return bool((self._last_peak <= NEGLIGIBLE * self._highest_peak)[0, fragment.number])
 
     # --- when the weights are replaced -------------------------------------------------------------------------------

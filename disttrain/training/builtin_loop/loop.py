@@ -157,7 +157,7 @@ def _sharding_line(session: Session) -> str:
         optimizer = session.attached.optimizer
         sharding = optimizer.sharding if isinstance(optimizer, MatrixOptimizer) and session.strategy.replicated else None
         return "" if sharding is None else sharding.description
-    name = session.config.training.sharding
+    name = "fsdp" if session.config.shards_in_groups else session.config.training.sharding
     if (number := session.num_processes) == 1:
         return f"{name} over one process, which holds all of the model"
     return f"{name}: {number} processes are this worker, and each holds a part of the model and takes a part of each pass"

@@ -16,7 +16,6 @@ from torch import Tensor, nn
 
 from disttrain.core.log import logger
 from disttrain.driver.attachment import Attachment
-from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.passes import _divisors
 
 Loss = Callable[[nn.Module, Tensor, Tensor], Tensor]
@@ -69,8 +68,7 @@ class Backward:
         self._scaled = scaled
         self._attached, self._loss, self._weight, self._size = attached, loss, weight, size
         self._world = attached.strategy.world
-        self._may_repeat = not rounds_of(attached.strategy).sharded  # shards are gathered in every pass
-        self._parameters = [p for p in attached.module.parameters() if p.requires_grad and self._may_repeat]
+        self._parameters = [p for p in attached.module.parameters() if p.requires_grad]
 
     def __call__(self, inputs: Tensor, targets: Tensor, divisor: float, is_last: bool) -> Tensor:
         """Returns the pass's part of the step's loss. Only the last backward of a step exchanges gradients."""
@@ -83,7 +81,7 @@ class Backward:
             with nullcontext() if is_last else self._attached.accumulating():
                 return self._backward(inputs, targets, divisor)
         except (RuntimeError, MemoryError) as error:
-            if not (self._may_repeat and self._size.shrink(error, len(inputs), self._world.rank)):
+            if not self._size.shrink(error, len(inputs), self._world.rank):
                 raise
         # Retry outside the except block: inside it, the error's traceback still holds the failed pass's activations.
         marks = zip(self._parameters, before, gradient_marks(self._parameters), strict=True)

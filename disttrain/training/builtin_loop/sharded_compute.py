@@ -25,7 +25,10 @@ from disttrain.worlds.shard_group import ShardGroup
 
 
 class ShardedCompute(Compute):
-    """Computes in one process of a ``shard_group``, whose ``mesh`` shards the model. All processes must make the same calls."""
+    """Computes in one process of a ``shard_group``, whose ``mesh`` shards the model. All processes must make the same calls.
+
+    Without a mesh, the model is built whole, and the caller shards it.
+    """
 
     def __init__(self, device: torch.device, shard_group: ShardGroup, mesh: Any) -> None:
         super().__init__(device)
@@ -38,6 +41,9 @@ class ShardedCompute(Compute):
             )
 
     def build(self, config: RunConfig, task: Task) -> nn.Module:
+        if self._mesh is None:
+            return super().build(config, task)
+
         def build() -> nn.Module:
             module = config.model.build_for(task, self.device)
             config.freeze(module)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from disttrain.core.errors import UserError
+from disttrain.core.versions import CHECKPOINT, migration
 from disttrain.training.checkpoint.store import (
     SHARED,
     CheckpointError,
@@ -64,6 +65,8 @@ class _Spread:
     workers: Sequence[int]
     """The workers that have saved; none if no folder has the shared file."""
     group_size: int
+    groups_are_workers: bool = False
+    """Whether each saved group is one sharded worker now: see `migrations/group_shards.py`."""
 
     @property
     def has_damage(self) -> bool:
@@ -189,10 +192,12 @@ def _facts(manifest: Manifest, intact: Mapping[str, Any]) -> dict[str, Any]:
     """Returns who has saved, and in which groups, as far as a folder's undamaged files say that."""
     facts: dict[str, Any] = {}
     if SHARED in intact:
-        facts["workers"] = members_of(manifest.shared())
+        shared = manifest.shared()
+        facts["workers"] = members_of(shared)
+        facts |= migration("group_shards").facts_of(shared) if manifest.format < CHECKPOINT.version else {}
     for name in sorted(name for name in intact if name.startswith("rank"))[:1]:
         if arrangement := manifest.content(name, lazily=True).get("driver", {}).get("arrangement"):
-            facts["group_size"] = arrangement.get("group_size", 1)
+            facts.setdefault("group_size", arrangement.get("group_size", 1))
     return facts
 
 
@@ -227,7 +232,7 @@ def _groups_to_load(spread: _Spread, leaders: Sequence[int], together: int) -> l
     groups = []
     for rank in range(len(leaders)):
         first = rank - rank % together
-        first -= first % spread.group_size
-        others = at_hand.get(leaders[first]) or available
+        first = rank * spread.group_size if spread.groups_are_workers else first - first % spread.group_size
+        others = at_hand.get(leaders[rank if spread.groups_are_workers else first]) or available
         groups.append(own.get(first) or others[first // spread.group_size % len(others)])
     return groups

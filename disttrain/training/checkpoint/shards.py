@@ -40,7 +40,7 @@ from disttrain.training.checkpoint.state import (
     parameters_and_buffers,
     restore_generators,
 )
-from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Manifest, Snapshot, part_file, read, write
+from disttrain.training.checkpoint.store import CheckpointStore, KeepsWaiting, Manifest, Snapshot, part_file, write
 from disttrain.worlds.shard_group import ShardGroup, Value
 
 Part = dict[str, Any]
@@ -69,7 +69,8 @@ class CheckpointParts:
     The training loop's thread calls both methods. The background thread of a save begins after the parts are written.
     """
 
-    def __init__(self, attached: Attachment, shard_group: ShardGroup) -> None:
+    def __init__(self, attached: Attachment, kept: KeptObjects, shard_group: ShardGroup) -> None:
+        self._kept = kept
         self._attached, self._module, self._shard_group = attached, attached.module, shard_group
         assert isinstance(attached.weights, ShardedWeights)
         self.weights = attached.weights
@@ -115,14 +116,15 @@ class CheckpointParts:
             "strategy": self.weights.parameter_states(),
             "process": self._attached.route.process_state(),
             "buffers": buffers,
+            "kept": {} if self._shard_group.is_leader else self._kept.capture(),  # the leader's are in the worker's own file
             "generators": generator_state(self._attached.strategy.x.device),
         }
 
     @torch.no_grad()
-    def read(self, paths: Sequence[Path], is_of_this_worker: bool, adopts: bool = False) -> None:
+    def read(self, parts: Sequence[Part], is_of_this_worker: bool, adopts: bool = False) -> None:
         if self._obstacle:
             raise UserError(self._obstacle)
-        parts, rank = [read(path, lazily=True) for path in paths], self._shard_group.rank
+        rank = self._shard_group.rank
         self.weights.reshard()
         self._read_model(parts)
         self._read_optimizer(parts)
@@ -158,7 +160,9 @@ class CheckpointParts:
         if different := (live.keys() - verify_base_hash(self._module, stored, parts[0][BASE])) ^ stored:
             raise UserError(f"the checkpoint is {OTHER_MODEL}: only one of the two has the parameter {min(different)}")
         for name in stored:
-            saved = self._resharded([part["model"][name] for part in parts], live[name], name)
+            is_whole_in_each = parts[0]["model"][name].shape == live[name].shape  # as a frozen parameter may be
+            shards = [part["model"][name] for part in (parts[:1] if is_whole_in_each else parts)]
+            saved = self._resharded(shards, live[name], name)
             before_loading(self._module, {name: saved})
             shard_of(live[name]).copy_(shard_of(saved))
 
@@ -202,7 +206,7 @@ class ShardedState(TrainingState):
 
     def __init__(self, attached: Attachment, kept: KeptObjects, shard_group: ShardGroup) -> None:
         super().__init__(attached, attached.world.rank, kept)
-        self._shard_group, self._parts = shard_group, CheckpointParts(attached, shard_group)
+        self._shard_group, self._parts = shard_group, CheckpointParts(attached, kept, shard_group)
         self._names = [part_file(self._worker, f"{process:05d}") for process in range(shard_group.size)]
 
     def check_the_optimizer(self) -> None:
@@ -227,11 +231,13 @@ class ShardedState(TrainingState):
         # The small state comes first, for it says which pieces there are.
         small = partial(self._parts.weights.small_state, with_local=strategy.replicated or not adopts)
         restore_states(strategy, own["strategy"], small, OTHER_STRATEGY, only_what_fits=adopts)
-        self._parts.read([manifest.path(name) for name in own["parts"]], is_own, adopts)
+        parts = own.get("migrated_parts") or [manifest.content(name, lazily=True) for name in own["parts"]]
+        self._parts.read(parts, is_own, adopts)
         reset = ""
         if adopts:  # the state that has been read stands in for all workers'
             reset = self._attached.adopt([strategy.local if is_own else without_errors(strategy.local, keeps_own=False)])
-        self._kept.restore(own["kept"], self._attached.optimizer)
+        kept = own["kept"] | parts[self._shard_group.rank % len(parts)].get("kept", {})
+        self._kept.restore(kept, self._attached.optimizer)
         self._attached.counts.restore(own["counts"])
         self._attached.restore_own(own["driver"])
         return reset

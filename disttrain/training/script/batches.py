@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 
 from disttrain.core.random import Stream, generator
 from disttrain.driver.balance.allocation import Row
-from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.data import EpochOrder
 from disttrain.training.builtin_loop.passes import gradient_marks
 from disttrain.training.worker.session import Session
@@ -119,9 +118,6 @@ class ScriptBatches:
         If the pass runs out of memory before gradients were sent or the optimizer has stepped, the step restarts.
         """
         session, attached = self._session, self._session.attached
-        if rounds_of(session.strategy).sharded:  # shards are gathered in every pass, so no worker can repeat one
-            yield
-            return
         step, before = session.step, gradient_marks(self._parameters)
         try:
             with self._weighed():

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
@@ -21,7 +22,7 @@ from disttrain.config import ConfigError, LoadedConfig, RunConfig, dump, load_co
 from disttrain.config.batches import expect_samples
 from disttrain.config.load import OWN_SECTIONS, SCRIPT_MARKER
 from disttrain.config.precision import Precision
-from disttrain.core.dtensors import is_sharded
+from disttrain.core.dtensors import class_name_of, is_sharded
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.log import logger
 from disttrain.core.random import Stream, key
@@ -96,6 +97,8 @@ class Run(Session):
         else:
             super().__init__(config, info, stop_request)
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
+        if config.shards_in_groups:  # a script counts each member of a group as a worker
+            self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.directory = self.folder.path
         self.precision = Precision("fp32")  # whatever the GPU: the script decides on autocast
 
@@ -117,7 +120,7 @@ class Run(Session):
         leave_on_errors(lambda: has_shards)
         close_trackers_on_errors()
         loaded = load_config(path, overrides, counts_epochs=False)
-        has_shards = loaded.config.has_shards
+        has_shards = loaded.config.is_sharded
         if SCRIPTS_FOLDER in os.environ and loaded.config.run.directory is None:  # started by `disttrain train SCRIPT`
             loaded = load_config(path, [*overrides, directory_override(Path(os.environ[SCRIPTS_FOLDER]))], counts_epochs=False)
         if ignored := [(key, origin) for key in OWN_SECTIONS + OWN_SETTINGS if (origin := loaded.origin(key))]:
@@ -152,6 +155,8 @@ class Run(Session):
     @property
     def part(self) -> tuple[int, int]:
         """This process's index and the number of parts, such as ``(1, 3)``, for a script that divides one data set itself."""
+        if self.config.shards_in_groups:
+            return self.rank, self.world_size
         parts, shard_group = self.world.num_parts, self.world.shard_group
         return self.rank + parts * shard_group.rank, parts * shard_group.size  # so workers may have unlike numbers of processes
 
@@ -203,7 +208,7 @@ class Run(Session):
         if self.config.is_sharded and self.world.elastic:  # or sites with whole models would divide the batches
             self.attached.balancer.most = ONE_SIZE
         self.begin()
-        self._describe_own(model=f"{type(module).__name__}, {sum(p.numel() for p in module.parameters()):,} parameters")
+        self._describe_own(model=f"{class_name_of(module)}, {sum(p.numel() for p in module.parameters()):,} parameters")
         return prepared
 
     @property
@@ -374,13 +379,15 @@ class Run(Session):
         training, stream = self.config.training, isinstance(data, IterableDataset) or not hasattr(data, "__len__")
         place = self.rank % self.world_size  # a newcomer takes an original worker's slot, in another order
         seed = training.seed + self.rank // self.world_size
-        if self.config.is_sharded:
+        has_a_length = not stream and not isinstance(data, DataLoader)
+        divides_passes = self.config.is_sharded and (has_a_length or not self.config.shards_in_groups)
+        if divides_passes:
             check_data(self, data)
-        self._compare_data(data, has_a_length=not stream and not isinstance(data, DataLoader))
-        if stream or isinstance(data, DataLoader):
+        self._compare_data(data, has_a_length)
+        if not has_a_length:
             reason = "run.shard() cannot divide a stream or a DataLoader: give it a data set with a length"
             self.attached.balancer.refuse_given_shares(reason)
-        if self.config.is_sharded:
+        if divides_passes:
             batches = own_batches(self, data, self.part[0], loader_options)
         elif isinstance(data, DataLoader):
             batches = self._repeated(data)
@@ -450,8 +457,9 @@ class Run(Session):
         self.merge(batches)
         self.close(**metrics)
         self._finished = True
+        module = self._process.result(self.attached.module)
         leave_world()
-        return self.attached.module
+        return module
 
 
 def _site(config: RunConfig, line: str, name: str | None) -> RankInfo:

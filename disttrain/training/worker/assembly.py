@@ -1,14 +1,10 @@
-"""Attaches the strategy, the learning-rate schedule and gradient clipping to a module and its optimizer, as a config says.
-
-It also checks that the settings suit the module: for sharding inside a group, for uneven batches, and for BatchNorm.
-"""
+"""Attaches the strategy, the learning-rate schedule and gradient clipping to a whole module and its optimizer, by a config."""
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
 from disttrain.config import RunConfig
-from disttrain.config.precision import Precision
 from disttrain.core.admission import admit
 from disttrain.core.errors import users_mistakes
 from disttrain.driver.attachment import Attachment, attach
@@ -20,7 +16,6 @@ from disttrain.strategies.base import Strategy
 from disttrain.strategies.local_updates.engine import LocalUpdates, LocalUpdatesConfig
 from disttrain.strategies.optimizer_kind import is_known
 from disttrain.worlds import TorchWorld
-from disttrain.worlds.process.differences import refuse_differences
 
 
 def assemble(
@@ -31,35 +26,24 @@ def assemble(
     optimizer: Optimizer | None,
     scaler: torch.amp.GradScaler | None = None,
     passes: int = 1,
-    precision: Precision | None = None,
 ) -> Attachment:
     """Moves the module to its device, starts the strategy, and hooks it to the user's optimizer, or else to the config's."""
     training, is_from_config = config.training, optimizer is None
     inner = config.strategy.inner if isinstance(config.strategy, LocalUpdatesConfig) else None
     with users_mistakes():
-        if inner == "fsdp":
-            from disttrain.training.worker.inner_fsdp import attach_sharded  # takes half a second to import
-
-            refuse_to_shard(config, optimizer, scaler)
-            assert isinstance(strategy, LocalUpdates)
-            is_rounded = (precision or config.precision_on(world.device)).name == "bf16"
-            refuse_differences(world, "shards", {"computing in bf16": is_rounded}, "Set training.precision=fp32 on every host")
-            attached: Attachment = attach_sharded(module, strategy, world, training.seed, is_rounded)
-            optimizer = config.optimizer.build(module)
-        else:
-            if not any(each.is_meta for each in module.parameters() if each.requires_grad):  # admit() names those
-                module.to(world.device)
-            admit(module, keeps_its_memory=True)
-            optimizer = optimizer or config.optimizer.build(module)
-            driver = ElasticAttachment if world.elastic else Attachment
-            attached = attach(module, strategy, world, training.seed, scaler, passes=passes, driver=driver)
-            if inner == "zero1":
-                optimizer = shard_optimizer_state(config, strategy, optimizer, is_from_config)
-            elif is_from_config:
-                config.optimizer.share(optimizer, world, strategy.replicated)
-                advise_on_sharding(optimizer, strategy, world)
-            elif isinstance(optimizer, MatrixOptimizer):  # a script may have built it from a config
-                optimizer.config.share(optimizer, world, strategy.replicated)
+        if not any(each.is_meta for each in module.parameters() if each.requires_grad):  # admit() names those
+            module.to(world.device)
+        admit(module, keeps_its_memory=True)
+        optimizer = optimizer or config.optimizer.build(module)
+        driver = ElasticAttachment if world.elastic else Attachment
+        attached = attach(module, strategy, world, training.seed, scaler, passes=passes, driver=driver)
+        if inner == "zero1":
+            optimizer = shard_optimizer_state(config, strategy, optimizer, is_from_config)
+        elif is_from_config:
+            config.optimizer.share(optimizer, world, strategy.replicated)
+            advise_on_sharding(optimizer, strategy, world)
+        elif isinstance(optimizer, MatrixOptimizer):  # a script may have built it from a config
+            optimizer.config.share(optimizer, world, strategy.replicated)
         stepping = getattr(optimizer, "members_part", optimizer)  # under zero1, the optimizer inside
         if world.elastic or not (is_from_config and is_known(stepping)):  # otherwise all have the same kind
             compare_optimizers(world, strategy, optimizer)
@@ -93,22 +77,3 @@ def shard_optimizer_state(config: RunConfig, strategy: Strategy, optimizer: Opti
 
     assert isinstance(lane, TorchWorld)
     return ZeroOptimizer(optimizer, lane)
-
-
-def refuse_to_shard(config: RunConfig, optimizer: Optimizer | None, scaler: torch.amp.GradScaler | None = None) -> None:
-    """Raises a ValueError if the scaler, the optimizer or a setting does not work under ``strategy.inner=fsdp``."""
-    if scaler is not None and scaler.is_enabled():
-        raise ValueError("strategy.inner=fsdp shows a GradScaler only a part of the gradients: compute in bfloat16 or float32, "
-                         "or set strategy.inner=zero1")  # fmt: skip
-    if optimizer is not None:
-        raise ValueError(
-            f"strategy.inner=fsdp replaces the module's parameters by shards, and the {type(optimizer).__name__} that prepare() "
-            "was given holds the old ones: choose one by optimizer.name, or set strategy.inner=zero1 or ddp"
-        )
-    if getattr(config.optimizer, "sharding", None):
-        raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
-    if config.checkpoint.best is not None:
-        raise ValueError("strategy.inner=fsdp has no whole model during the run to keep by checkpoint.best: remove it, or set "
-                         "training.sharding=fsdp in place of inner and group_size")  # fmt: skip
-    if config.launch.emulated_step_time is not None:
-        raise ValueError("strategy.inner=fsdp works inside the model, which launch.emulated_step_time does not run")

@@ -14,6 +14,7 @@ import torch
 from disttrain.compression.base import all_finite
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
+from disttrain.core.versions import migration
 from disttrain.driver.accounts import Account
 from disttrain.elastic_runs.driver.account import ElasticAccount, elastic_of
 from disttrain.elastic_runs.driver.member import ElasticMember
@@ -129,6 +130,8 @@ class Checkpoints:
         found = Found(*fields)
         manifest = found.manifest(store)
         snapshot = manifest.snapshot(found.source, fresh=self._capture)
+        if self._config.shards_in_groups and "parts" not in snapshot.own:
+            snapshot = migration("group_shards").as_one_worker(manifest, found.group, self._attached, self._capture)
         self._restore_training(manifest, found, snapshot)
         self._restore_account(snapshot.shared, snapshot.own)
         self.saving.last, self.saving.counting = self._account.step, found.step

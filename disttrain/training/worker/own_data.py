@@ -5,10 +5,8 @@ from functools import partial
 from torch import Tensor, tensor
 
 from disttrain.core import random
-from disttrain.core.errors import UserError
 from disttrain.driver.attachment import Attachment
 from disttrain.elastic_runs.worlds.elastic_world import ElasticWorld
-from disttrain.strategies.roles import rounds_of
 from disttrain.tasks.data import Dataset, Order, make_order
 from disttrain.tasks.data.order import DERIVED
 from disttrain.tasks.data.partitions import NoneConfig
@@ -42,7 +40,7 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> list[
     Workers with the same ``identity`` have the same data, and split that weight. Returns the workers that have this worker's
     data.
     """
-    balancer, strategy, world = attached.balancer, attached.strategy, attached.world
+    balancer, world = attached.balancer, attached.world
     balancer.keep_own_batches()
     if world.elastic:
         sharing = world.once(_sites_of_this_host)
@@ -50,10 +48,6 @@ def count_by_samples(attached: Attachment, samples: int, identity: str) -> list[
     else:
         everybody = world.exchange_metadata({"samples": samples, "identity": identity})
         identities = [each["identity"] for each in everybody]
-        rounds = rounds_of(strategy)
-        if rounds.sharded and any(each != identities[at - at % rounds.group_size] for at, each in enumerate(identities)):
-            raise UserError("training.own_data=true: under strategy.inner=fsdp, the workers of a group need the same data. Keep "
-                            "each group on one host, or set strategy.inner=zero1")  # fmt: skip
         importance = {worker: each["samples"] / identities.count(each["identity"]) for worker, each in enumerate(everybody)}
         sharing = [worker for worker, each in enumerate(identities) if each == identity]
     balancer.count_by_data(importance, samples, balancer.table.slot * len(sharing))

@@ -52,7 +52,7 @@ class WorkerProcess:
         precision: Precision,
     ) -> Attachment:
         assert isinstance(world, TorchWorld)
-        return assemble(config, strategy, world, module, optimizer, scaler, passes, precision)
+        return assemble(config, strategy, world, module, optimizer, scaler, passes)
 
     def state(self, attached: Attachment, kept: KeptObjects) -> TrainingState:
         return TrainingState(attached, attached.world.rank, kept)
@@ -63,6 +63,10 @@ class WorkerProcess:
 
     def exported(self, attached: Attachment) -> AbstractContextManager[None]:
         return attached.exported()
+
+    def result(self, module: nn.Module) -> nn.Module:
+        """Returns the module that a script gets at the end of its run."""
+        return module
 
     def share_stop_requests(self, stopping: Stopping) -> None:
         """Passes a stop request of any of the worker's processes to all of them."""

@@ -324,7 +324,7 @@ class Session:
         self.attached.overwrite_weights(self.strategy.finish)
 
     def close(self, **metrics: float) -> dict[str, Any]:
-        """Writes the last record, the weights and the summary; returns the summary. From then on, ``model.module`` is whole."""
+        """Writes the last record, the weights and the summary; returns the summary."""
         self._results.metrics |= numbers(metrics)
         self._tracing.write_part()
         completed, elastic, member = self.completed, elastic_of(self.account), member_of(self.account)
@@ -375,6 +375,7 @@ class Session:
 def _process_for(config: RunConfig, info: RankInfo, stop_request: StopRequest) -> WorkerProcess:
     if not config.is_sharded:
         return WorkerProcess()
-    from disttrain.training.worker.sharded_process import ShardedProcess  # takes half a second to import
+    from disttrain.training.worker.group_process import GroupProcess  # these take half a second to import
+    from disttrain.training.worker.sharded_process import ShardedProcess
 
-    return ShardedProcess(config, info, stop_request)
+    return (GroupProcess if config.shards_in_groups else ShardedProcess)(config, info, stop_request)

@@ -1,6 +1,6 @@
 """The operations of a ``Session`` under ``training.sharding=fsdp``, where several processes form one worker."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -44,7 +44,7 @@ from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.process.introduction import introduce
 from disttrain.worlds.process.memory import has_room_for_heaps
 from disttrain.worlds.process.rank_info import RankInfo
-from disttrain.worlds.process.sharding import divide, new_mesh
+from disttrain.worlds.process.sharding import WorkerGroups, divide, new_mesh
 from disttrain.worlds.process.shutdown import StopRequest
 from disttrain.worlds.process.start import choose_device, keep_freed_memory, return_freed_memory, start_cpu, start_world
 from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
@@ -64,17 +64,21 @@ class ShardedProcess(WorkerProcess):
         self._stop_request, launch, own = stop_request, config.launch, info.in_its_site()
         start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
         return_freed_memory()
-        everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+        everybody = self._everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
         refuse_other_settings(everybody, config)
         self._device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or isinstance(config.workers_strategy, DDPConfig)
-        self._groups = divide(everybody, [0] * len(hosts) if are_one else hosts, WAIT_FOR_THE_LEADER)
+        self._groups = self._divide(config, [0] * len(hosts) if are_one else hosts)
         self._shard_group = ShardGroup(self._groups.shard_group)
         self._mesh = new_mesh(everybody, self._shard_group.ranks)
         self._spans_hosts = len({hosts[rank] for rank in self._shard_group.ranks}) > 1
         if not self._shard_group.is_leader:
             self.store = FollowersStore
+
+    def _divide(self, config: RunConfig, hosts: Sequence[int]) -> WorkerGroups:
+        """Makes one worker of the processes that have equal entries in ``hosts``."""
+        return divide(self._everybody, hosts, WAIT_FOR_THE_LEADER)
 
     def meet(self, config: RunConfig, info: RankInfo, connected: TorchWorld | None = None) -> Handshake:
         handshakes: list[Handshake] = []
@@ -85,8 +89,9 @@ class ShardedProcess(WorkerProcess):
 
         folder, token, resumes = self._shard_group.from_leader(in_the_leader)
         if self._shard_group.any(not Path(folder).is_dir()):
+            otherwise = "keep each group on one host" if config.shards_in_groups else "use strategy.name=auto"
             raise UserError(f"the processes of a sharded worker save into one folder, and not all hosts have {folder}: set "
-                            "run.directory to one that they share, or use strategy.name=auto")  # fmt: skip
+                            f"run.directory to one that they share, or {otherwise}")  # fmt: skip
         world = ShardedWorld(self._shard_group, handshakes[0].world if handshakes else None, self._device, self._groups.peers)
         if handshakes:
             return replace(handshakes[0], world=world)
@@ -163,7 +168,7 @@ class ShardedProcess(WorkerProcess):
         self, config: RunConfig, strategy: Strategy, world: ShardedWorld, module: nn.Module, precision: Precision
     ) -> Attachment:
         if not isinstance(config.workers_strategy, DDPConfig):
-            part = part_for(module, config.strategy, self._shard_group, has_peers=world.peers is not None)
+            part = part_for(module, config.workers_strategy, self._shard_group, has_peers=world.peers is not None)
             if world.elastic:
                 return attach_to_shards(module, strategy, part, world, config.training.seed)
             weights = ExchangedWeights(module, strategy, part, world, config.training.seed)

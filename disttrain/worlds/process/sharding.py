@@ -32,11 +32,16 @@ class WorkerGroups(NamedTuple):
     worker: int
     num_workers: int
     peers: ShardPeers | None
-    """None unless there are several workers, with equally many processes."""
+    """None unless the workers have equally many processes, and usually for a single worker."""
 
 
-def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta, traffic: Traffic | None = None) -> WorkerGroups:
-    """Groups the ranks that have equal entries in ``workers`` into one worker. All processes must call it."""
+def divide(
+    everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta, traffic: Traffic | None = None, never_relays: bool = False
+) -> WorkerGroups:
+    """Groups the ranks that have equal entries in ``workers`` into one worker. All processes must call it.
+
+    With ``never_relays``, each process of a single worker is its own only peer, so that no leader has to join their payloads.
+    """
     members = [[rank for rank, each in enumerate(workers) if each == worker] for worker in dict.fromkeys(workers)]
     number = next(number for number, ranks in enumerate(members) if everybody.rank in ranks)
     local_rank = members[number].index(everybody.rank)
@@ -49,7 +54,7 @@ def divide(everybody: TorchWorld, workers: Sequence[Any], timeout: timedelta, tr
         leaders.ids = leaders.positions  # a worker's pace, weight and random numbers go by its number, not by its process's
     peers = None
     have_equal_sizes = len({len(ranks) for ranks in members}) == 1
-    if len(members) > 1 and have_equal_sizes:
+    if (len(members) > 1 or never_relays) and have_equal_sizes:
         peers = ShardPeers(everybody, [ranks[local_rank] for ranks in members])
     return WorkerGroups(shard_group, leaders, number, len(members), peers)
 

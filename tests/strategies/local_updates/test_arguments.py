@@ -57,7 +57,6 @@ def test_a_setting_that_no_method_allows(tmp_path, name, setting, message):
         ),
         (["name=thin_link", "compressor={name: low_bit, bits: 2}", "feedback.name=none"], "2-bit values .*: use 4 bits"),
         (["name=thin_link", "compressor={name: top_k, values: 2bit}", "feedback.name=none"], "2-bit values .*: use 4 bits"),
-        (["name=thin_link", "isotropic=true", "inner=fsdp", "group_size=2", "compressor.name=identity"], "needs whole matrices"),
         (["name=co2", "clip=-1"], r"strategy\.clip: must be greater than 0.* \(got -1\)"),
         (["name=co2", "warmup_rounds=-1"], r"strategy\.warmup_rounds: must be at least 0 \(got -1\)"),
         (["name=co2", "outer_momentum=1"], r"strategy\.outer_momentum: must be less than 1 \(got 1\)"),

@@ -180,8 +180,3 @@ def test_on_a_gpu_the_state_may_be_in_the_hosts_memory():
         )
         assert [each.strategy.local["refined"].is_cuda for each in (there, here)] == [True, False]
         assert torch.equal(train(there, 13), train(here, 13))
-
-
-def test_it_is_refused_where_workers_have_only_rows_of_matrices():
-    with pytest.raises(ValueError, match="refines_steps=True needs whole matrices"):
-        ThinLinkConfig(refines_steps=True, group_size=2, inner="fsdp")
