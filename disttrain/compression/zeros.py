@@ -8,6 +8,9 @@ are encoded as if this module did not exist.
 Three levels need two bits. So with one bit for each entry, such a block sends every second entry: the half with more energy. The
 two lowest bits of the scale say which. Error feedback sends the other half later.
 
+For example, with one bit, the block [0, 3, 0, -3] sends its entries 1 and 3. Each takes two bits, "is not zero" and "is
+positive", and the scale is -3 with the offset 1. It decodes exactly. Plain signs would have moved both zeros by 1.5.
+
 Nothing but the payload is needed to decode it. So workers need not agree on what is frozen, or since when.
 `quantize.py` calls :func:`coded` and :func:`decoded`, and `feedback/held_errors.py` calls :func:`at_rest`.
 """

@@ -20,8 +20,8 @@ from disttrain.core.tensors import to_device
 from disttrain.driver.accounts import ddp_step_bytes
 from disttrain.driver.balance.balancer import Balancer
 from disttrain.driver.balance.settings import check_pace, given_pace
+from disttrain.driver.divergence import MOST_NON_FINITE
 from disttrain.driver.model_state.buffers import choice_of, finalize_buffers
-from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.optim import GroupRow, table
 from disttrain.recording.run_folder import RunFolder, to_json
 from disttrain.recording.shares import write_shares
@@ -53,7 +53,8 @@ def check(loaded: LoadedConfig, workers: int, may_use_gpu: bool = True) -> None:
     if config.training.resume == "auto" or config.training.stop_after is not None:
         problems.append("training: resume=auto and stop_after need checkpoints, and a simulation writes none: remove them")
     if may_use_gpu and config.launch.device == "cuda" and num_gpus():
-        problems += ["launch.backend=nccl: a simulation sends nothing: remove it"] * (config.launch.backend == "nccl")
+        if config.launch.backend == "nccl":
+            problems.append("launch.backend=nccl: a simulation sends nothing: remove it")
         problems += ignored_emulation(config.launch)
     else:
         problems += cpu_only(config.launch, "without a GPU, a simulation runs" if may_use_gpu else "--repeat runs")
@@ -106,7 +107,8 @@ class Simulation(InProcessRun):
             self.device, config = _start_gpu(config)
         training = config.training
         super().__init__(config, folder, stop_request, training.steps)
-        self._world, self._autocast = StackedWorld(workers, config.launch.debug), partial(training.autocast, self.device.type)
+        self._world = StackedWorld(workers, config.launch.debug)
+        self._autocast = partial(training.autocast, self.device.type)
         with users_mistakes():
             self._order = make_order(config.partition, self.corpus.train, workers, training.seed)
             module = self.build_model()
@@ -128,24 +130,32 @@ class Simulation(InProcessRun):
         self._balancer = self._balanced(module)
         self._uneven = UnevenRows(training, self._strategy, self._balancer, self._order, self.corpus, self.objective)
         self._is_ragged = self.corpus.train.is_ragged and gradients != "vmap"  # stacking would pad all rows to the longest
-        is_uneven = bool(self._balancer.table.shares or self._balancer.table.pace) or self._is_ragged
-        if is_uneven and gradients == "vmap":
-            raise UserError("--gradients vmap needs batches of one size, and these workers' differ: leave it out")
         self._gradients = WorkerGradients(self._replicas, self.objective, training.seed, self.memory.chunk, self._autocast)
-        reason = self._gradients.choose(*self.microbatches(0)[0], "loop" if is_uneven else gradients)
-        reason = "the workers' batches differ" if is_uneven else reason
-        method = self._gradients.method
-        how = "one worker after another" if method == "loop" else "several workers at once"
-        self.display.announce({"exchange": self._strategy.description, "gradients": f"{method}, {how}: {reason}"})
+        self.display.announce({"exchange": self._strategy.description, "gradients": self._choose_the_method(gradients)})
         if self._strategy.warning:
             self.display.say(f"warning: {self._strategy.warning}")
         self._losses, self._weights = torch.zeros(2, workers)  # sums since the last record
 
     # --- before training ---------------------------------------------------------------------------------------------
 
+    def _choose_the_method(self, asked_for: Method | None) -> str:
+        """Decides whether gradients are computed for one worker after another, and returns the line that says why."""
+        table_of_work = self._balancer.table
+        is_uneven = bool(table_of_work.shares or table_of_work.pace) or self._is_ragged
+        if is_uneven and asked_for == "vmap":
+            raise UserError("--gradients vmap needs batches of one size, and these workers' differ: leave it out")
+        inputs, targets = self.microbatches(0)[0]
+        reason = self._gradients.choose(inputs, targets, "loop" if is_uneven else asked_for)
+        if is_uneven:
+            reason = "the workers' batches differ"
+        method = self._gradients.method
+        how = "one worker after another" if method == "loop" else "several workers at once"
+        return f"{method}, {how}: {reason}"
+
     def _balanced(self, module: nn.Module) -> Balancer:
         """Returns a balancer with the config's table of work. A simulation measures no speeds, so ``auto`` means equal."""
-        balancer, pace = Balancer(self._strategy, self._engine), self.config.training.pace
+        balancer = Balancer(self._strategy, self._engine)
+        pace = self.config.training.pace
         balancer.begin(pace, batch_rules(self.config, module, self._strategy))
         with users_mistakes("training."):
             check_pace(given_pace(pace), self._strategy)  # also for one worker
@@ -158,14 +168,16 @@ class Simulation(InProcessRun):
 
         Activations are measured on a few samples, because the batch may be too large to load.
         """
-        config, training, state = self.config, self.config.training, torch.get_rng_state()
+        config = self.config
+        training = config.training
+        random_state = torch.get_rng_state()
         batch_size = training.batch_size // self._world.size // training.gradient_accumulation
         few = min(batch_size, FORECAST_SAMPLES, len(self.corpus.train))
         batch = to_device(self.device, self.corpus.train.batch(torch.arange(few)))
         measured = activation_bytes(module, self.objective, batch, self._autocast)
         own = round(batch_size / few * measured)
         memory = forecast(module, self._world.size, config.build_strategy, config.optimizer.build, own)
-        torch.set_rng_state(state)
+        torch.set_rng_state(random_state)
         if memory.total_bytes > (available := available_bytes(self.device)):
             have = f"this {'GPU' if self.device.type == 'cuda' else 'machine'} has {readable_bytes(available)} left"
             raise UserError(f"--workers {self._world.size} needs {memory}; {have}: use fewer workers")
@@ -256,10 +268,12 @@ class Simulation(InProcessRun):
     def numbers(self, seconds_per_step: float) -> dict[str, Any]:
         optimizer, traffic = self._engine.optimizer, self._world.traffic
         trained = self._weights > 0
-        losses, weights = (self._losses / self._weights)[trained], self._weights[trained]
+        losses = (self._losses / self._weights)[trained]
+        weights = self._weights[trained]
         self._losses, self._weights = torch.zeros(2, self._world.size)
-        if not len(losses):
-            losses, weights = torch.tensor([[float("nan")], [1.0]])
+        if not len(losses):  # no worker has trained since the last record
+            losses = torch.tensor([float("nan")])
+            weights = torch.ones(1)
         return {
             "loss": float((losses * (weights / weights.mean())).mean()),
             "loss_min": float(losses.min()),
@@ -283,7 +297,8 @@ class Simulation(InProcessRun):
     def result(self) -> nn.Module:
         module = self._replicas.load(self._result)
         policy = self.config.strategy.buffers if self.completed else "local"
-        inputs = (self.microbatches(step)[0][0][0].to(self.device) for step in count())
+        first_passes = (self.microbatches(step)[0] for step in count())
+        inputs = (of_all_workers[0].to(self.device) for of_all_workers, _ in first_passes)
         finalize_buffers(policy, module, self._replicas.buffers, self._world, inputs)
         return module
 

@@ -2,9 +2,9 @@
 
 Begin with `base.py`, which has the interface and says which thread calls what. `every_step.py` then averages gradients as DDP
 does, and `compressed.py` in few bits, once for each host (`in_groups.py`) and perhaps a step late (`delayed.py`).
-`local_updates/` exchanges deltas after many local steps, as DiLoCo does. `thin_link/` adds one-bit compression and overlap
-to local updates, and `auto/` chooses its settings from measurements. `gossip/` averages with a few peers, which `topology/`
-names.
+`local_updates/` exchanges deltas after many local steps, as DiLoCo does, and `co2/` overlaps that with the next round.
+`thin_link/` adds one-bit compression, and `auto/` chooses its settings from measurements. `gossip/` averages with a few peers,
+which `topology/` names. The error feedback of EF21 and EControl is in `compression/feedback/`.
 
 A strategy is registered when its module is imported, so every strategy needs a line below. Those with rounds are
 imported when they are chosen.

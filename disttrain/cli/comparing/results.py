@@ -16,7 +16,8 @@ from disttrain.cli.comparing.rates import rate_of
 from disttrain.cli.comparing.rows import ALONE, DDP, steps_of
 from disttrain.cli.comparing.study import RowTrainings, Study
 
-MOST_DOUBLINGS, MOST_HALVINGS = 4, 2
+MOST_DOUBLINGS = 4
+MOST_HALVINGS = 2
 """The limits of the extrapolation. A row that needs more steps has no time, and one that needs fewer gets these."""
 
 
@@ -125,30 +126,51 @@ def _failed(name: str, failure: Failure) -> RowResult:
 
 
 def _result_of(study: Study, row: RowTrainings) -> RowResult:
-    config, own, factor, rate = row.config, study.conditions.own, row.factor, rate_of(row.config)
-    searched = {each: study.runner.outcome(job) for each, job in sorted(row.search.items())}
+    rate = rate_of(row.config)
+    searched = {factor: study.runner.outcome(job) for factor, job in sorted(row.search.items())}
     finals = [study.runner.outcome(job) for job in row.finals]
-    failure = next((each for each in [factor, *finals] if isinstance(each, Failure)), None)
+    failure = next((each for each in [row.factor, *finals] if isinstance(each, Failure)), None)
     result = RowResult(row.row.name, "unfinished") if failure is None else _failed(row.row.name, failure)
-    result.workers, result.steps = row.workers, steps_of(config)
-    result.batch_size = config.training.batch_size // row.workers if config.federated is None else config.federated.batch_size
-    result.validated_samples = row.validated_samples
-    optimizer = config.optimizer if config.federated is None else config.federated.optimizer
-    result.optimizer = "sgd" if optimizer is None else optimizer.name
+    _add_settings(result, study, row)
     result.search = [(rate * each, getattr(outcome, "loss", None)) for each, outcome in searched.items() if outcome is not None]
-    result.is_comparable = (config.data, config.objective) == (own.data, own.objective)
+
     trained = [each for each in finals if isinstance(each, Trained)]
-    if not isinstance(factor, float) or len(trained) < len(finals):
+    if not isinstance(row.factor, float) or len(trained) < len(finals):
         return result
-    result.status, result.rate, result.rate_factor = "finished", rate * factor, factor
+    first_seed = trained[0]
+    result.status = "finished"
+    result.rate = rate * row.factor
+    result.rate_factor = row.factor
     result.losses = [each.loss for each in trained]
-    result.loss, result.loss_of_other_seed = fmean(result.losses), getattr(searched[factor], "loss", None)
-    result.metrics = {key: value for key, value in trained[0].records[-1].items() if isinstance(value, int | float)}
-    failed = [(rate * each, outcome) for each, outcome in searched.items() if isinstance(outcome, Failure)]
-    lacks = [f"the rate {tried:.3g} could not be tried: {why.reason}" for tried, why in failed if why.status != "diverged"]
-    result.warnings = [*trained[0].warnings, *lacks]
-    (_add_simulated_times if config.federated is None else _add_federated_times)(result, study, row, trained[0])
+    result.loss = fmean(result.losses)
+    result.loss_of_other_seed = getattr(searched[row.factor], "loss", None)
+    result.metrics = {key: value for key, value in first_seed.records[-1].items() if isinstance(value, int | float)}
+
+    result.warnings = list(first_seed.warnings)
+    for factor, outcome in searched.items():
+        if isinstance(outcome, Failure) and outcome.status != "diverged":
+            result.warnings.append(f"the rate {rate * factor:.3g} could not be tried: {outcome.reason}")
+    if row.config.federated is None:
+        _add_simulated_times(result, study, row, first_seed)
+    else:
+        _add_federated_times(result, study, row, first_seed)
     return result
+
+
+def _add_settings(result: RowResult, study: Study, row: RowTrainings) -> None:
+    """Adds what is known before any training."""
+    config = row.config
+    if config.federated is None:
+        result.batch_size = config.training.batch_size // row.workers
+        result.optimizer = config.optimizer.name
+    else:
+        result.batch_size = config.federated.batch_size
+        result.optimizer = "sgd" if config.federated.optimizer is None else config.federated.optimizer.name
+    result.workers = row.workers
+    result.steps = steps_of(config)
+    result.validated_samples = row.validated_samples
+    own = study.conditions.own
+    result.is_comparable = (config.data, config.objective) == (own.data, own.objective)
 
 
 def _add_simulated_times(result: RowResult, study: Study, row: RowTrainings, trained: Trained) -> None:

@@ -57,6 +57,9 @@ class WeightsInVector(WholeWeights):
 
     vector: ParameterVector
 
+    may_end_without_exchanges = False
+    """Whether the worker can leave a run that goes on. Loaded weights must then be noticed in any loop."""
+
     def __init__(
         self, module: nn.Module, strategy: Strategy, world: World, seed: int = 0, ddp: DistributedDataParallel | None = None
     ) -> None:
@@ -64,7 +67,7 @@ class WeightsInVector(WholeWeights):
         self._members = []
         super().__init__(module, strategy, world, seed, ddp)
         self._roll_call: RollCall | None = None
-        self._watches_for_writes = False  # only a user's script writes weights, and our own loop never does
+        self.watches_for_writes = False  # only a user's script writes weights, and our own loop never does
         self._constraints = Constraints(strategy)
         self._step = 0
         self._next_search = 0  # the first step in which _search_for_a_fault() looks again
@@ -96,7 +99,7 @@ class WeightsInVector(WholeWeights):
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         """Turns on the detection of writes. If workers train apart, it also adds a roll call to each later exchange."""
-        self._watches_for_writes = self._has_rounds
+        self.watches_for_writes = self._has_rounds
         if self._trains_apart:
             send = partial(send_all_late_gradients, self.strategy)
             self._roll_call = RollCall(self.world, compares=self.strategy.one_result, before_waiting=send)
@@ -188,7 +191,7 @@ class WeightsInVector(WholeWeights):
             return
         with self.vector.live(), self._copies.following():
             yield
-        self._mark_baseline()
+        self.mark_baseline()
 
     def _search_for_a_fault(self) -> None:
         """Warns once if replicas differ by more than rounding. A strategy calls it before it makes them equal again.
@@ -202,13 +205,14 @@ class WeightsInVector(WholeWeights):
         has_warned = Drift(self.strategy.world, named).warn_of_a_fault(when, named, samples_of(named), self.optimizer)
         self._next_search = sys.maxsize if has_warned else self._step + STEPS_BETWEEN
 
-    def _mark_baseline(self) -> None:
+    def mark_baseline(self) -> None:
         """Notes the present weights as the strategy's own. Any later difference is a write by the script."""
         self._loads.forget()
         if self._is_at_the_start:
             self._first_fingerprint = self._fingerprint()
-        if self._watches_for_writes:
+        if self.watches_for_writes:
             self._constraints.after_step()
+        if self.watches_for_writes or self.may_end_without_exchanges:
             self._overwrites.after_a_move()
 
     @contextmanager
@@ -264,13 +268,14 @@ class WeightsInVector(WholeWeights):
         self._overwrites.last_sample = None  # drops its sample of the old weights, or it would report this load again
         if self._is_at_the_start:
             self._first_fingerprint = self._fingerprint()
-        self._restart_from_loaded_weights()
+        self.restart_from_loaded_weights(self._step)
         return True
 
-    def _restart_from_loaded_weights(self) -> None:
+    def restart_from_loaded_weights(self, steps_made: int) -> None:
+        """Makes the weights that a script has loaded the strategy's new start."""
         self.strategy.restart(self.vector.x[:1])
         if self._roll_call is not None:  # the next roll call shows whether all workers have loaded the same in the same step
-            self._roll_call.origin = checksum(self.vector.x) + self._step
+            self._roll_call.origin = checksum(self.vector.x) + steps_made
 
     def _was_loaded_in_place(self, has_ended: bool) -> bool:
         """Returns whether the script has overwritten weights, as by ``copy_``, before the first step or after the last."""
@@ -305,7 +310,7 @@ class WeightsInVector(WholeWeights):
 
     # --- more parameters -----------------------------------------------------------------------------------------------------
 
-    def _before_widening(self, step: int) -> None:
+    def before_widening(self, step: int) -> None:
         """Merges the workers' models."""
         if self._roll_call is not None:
             self._roll_call.widen(step)
@@ -327,7 +332,7 @@ class WeightsInVector(WholeWeights):
         """Gives the parameters and their copies the result, after ``catch_up`` has waited for workers that still train."""
         if self._roll_call is None:
             self._finish_the_strategy()
-            if self._watches_for_writes:
+            if self.watches_for_writes:
                 self.merge_copies(self.world)
             return
         self.vector.read()
@@ -364,7 +369,7 @@ class WeightsInVector(WholeWeights):
         with self._moving(ends_a_step=False):
             if self._roll_call is not None and self._roll_call.origins_differ():
                 self._average_loaded_weights()
-            result = self._constraints.finish() if self._watches_for_writes else self.strategy.finish()
+            result = self._constraints.finish() if self.watches_for_writes else self.strategy.finish()
             if result.data_ptr() != self.vector.x.data_ptr():
                 self.vector.x.copy_(result)
 
@@ -393,7 +398,7 @@ class WeightsInVector(WholeWeights):
                 live.copy_(values)
         self.vector.read()
         self._is_at_the_start = False
-        self._mark_baseline()
+        self.mark_baseline()
         if self._roll_call is not None and self.strategy.one_result:  # the workers may have saved different loaded weights
             self._roll_call.origin = checksum(self.strategy.evaluation())
 

@@ -164,7 +164,7 @@ class WholeWeights(ModelWeights):
     def widen_if_needed(self, step: int) -> bool:
         if not self._extra_parameters.trained():
             return False
-        self._before_widening(step)
+        self.before_widening(step)
         new = {name: p for name, p in self._named().items() if is_trained(p) and id(p) not in self._trained_ids}
         admit_more({**self.parameters, **new})
         if self.strategy.lockstep:
@@ -175,7 +175,7 @@ class WholeWeights(ModelWeights):
             logger.info(f"from step {step} on, {numel:,} more weights are trained and exchanged, first {next(iter(new))}")
         return True
 
-    def _before_widening(self, step: int) -> None:
+    def before_widening(self, step: int) -> None:
         """Does nothing for replicas, which are equal already."""
 
     def _named(self) -> dict[str, nn.Parameter]:

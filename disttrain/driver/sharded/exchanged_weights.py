@@ -91,7 +91,7 @@ class ExchangedWeights(ShardedWeights):
         self._last_roll = 0  # the step of the last roll call
         self._writes = ShardWrites(module, lambda: part.model.shards, self.undo)
         part.model.after_writing = self._writes.after_a_move
-        self._watches_for_writes = False  # only a user's script writes weights, and our own loop never does
+        self.watches_for_writes = False  # only a user's script writes weights, and our own loop never does
         self._constraints = ShardConstraints(strategy, part.model.trained)
         self._state: StateOfShards | DividedState
         if isinstance(part, OwnShards):
@@ -122,7 +122,7 @@ class ExchangedWeights(ShardedWeights):
         The shard groups also get roll calls, by which one whose loop has ended learns of the others' further exchanges.
         """
         self._must_compare_starts = self.world.size > 1
-        self._watches_for_writes = self.world.size > 1 and self.strategy.lockstep and not self.strategy.replicated
+        self.watches_for_writes = self.world.size > 1 and self.strategy.lockstep and not self.strategy.replicated
         if self.world.size > 1:
             self._also_exchanges = also_exchanges
             send = partial(send_all_late_gradients, self.strategy)
@@ -217,17 +217,17 @@ class ExchangedWeights(ShardedWeights):
         self._copies.classify_new_keys()  # now, while a new copy is still near the weights
         with self._live_for_a_users_strategy():
             advance()
-        self._mark_baseline()
+        self.mark_baseline()
 
     @contextmanager
     def overwriting(self) -> Iterator[None]:
         with self.live():
             yield
-        self._mark_baseline()
+        self.mark_baseline()
 
-    def _mark_baseline(self) -> None:
+    def mark_baseline(self) -> None:
         """Notes the present shards as the strategy's own. Any later difference is a write by the script."""
-        if self._watches_for_writes:
+        if self.watches_for_writes:
             self._constraints.after_step()
 
     def renew_copies(self) -> None:
@@ -297,7 +297,7 @@ class ExchangedWeights(ShardedWeights):
             refuse_differences(world, "result", result, "Load the same in all workers, or call finish() first")
         elif written and not agree:
             logger.warning(NOT_ALIKE)
-        if self._watches_for_writes:
+        if self.watches_for_writes:
             with self.live():
                 self.strategy.restart(self.part.x)  # the strategy exports the result from now on
             if rounds_of(self.strategy).ends_merged:
@@ -305,7 +305,7 @@ class ExchangedWeights(ShardedWeights):
 
     def _write_result(self, overwrite_weights: Overwrite) -> None:
         """Finishes the strategy's exchanges, and writes its result into the shards, within the script's bounds and masks."""
-        if self._watches_for_writes:
+        if self.watches_for_writes:
             self._constraints.finish_in_shards(overwrite_weights, self._moving)
         else:
             overwrite_weights(self.strategy.finish)
@@ -397,4 +397,4 @@ class ExchangedWeights(ShardedWeights):
 
     def restore(self, saved: dict[str, Any]) -> None:
         self._writes.begin_anew()
-        self._mark_baseline()
+        self.mark_baseline()

@@ -7,8 +7,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain.driver.attachment import Attachment
+from disttrain.driver.divergence import MOST_NON_FINITE
 from disttrain.driver.sharded.part import ShardedPart
-from disttrain.driver.stepping import MOST_NON_FINITE
 from disttrain.elastic_runs.driver.balancer import ElasticBalancer
 from disttrain.elastic_runs.driver.buffers import SiteBuffers, merged_buffers
 from disttrain.elastic_runs.driver.lineage import Lineage

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
+from disttrain.driver.divergence import SPOILED_WEIGHT
 from disttrain.driver.model_state.weights import Overwrite
 from disttrain.driver.sharded.exchanged_weights import ExchangedWeights
-from disttrain.driver.stepping import SPOILED_WEIGHT
 from disttrain.worlds.same_start import make_equal
 from disttrain.worlds.world import World
 
@@ -35,7 +35,7 @@ class ElasticSiteWeights(ExchangedWeights):
     # --- the end -------------------------------------------------------------------------------------------------------------
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
-        self._watches_for_writes = True
+        self.watches_for_writes = True
         return False
 
     def undo_drift(self) -> None:
@@ -46,7 +46,7 @@ class ElasticSiteWeights(ExchangedWeights):
         """Makes the same final exchanges as a site with a whole model."""
         with self.keeping_loaded_weights():
             self._write_result(overwrite_weights)
-        if self._watches_for_writes:
+        if self.watches_for_writes:
             self.merge_copies(self.world)
 
     def merge_copies(self, world: World, average: bool = True) -> None:

@@ -11,13 +11,15 @@ from torch import Tensor
 
 from disttrain.core.errors import UserError
 from disttrain.core.hashes import sha256_of
+from disttrain.driver.divergence import SPOILED_WEIGHT
 from disttrain.driver.model_state.in_vector import WeightsInVector
 from disttrain.driver.model_state.weights import LOADED_IN_THE_MIDDLE, NO_MORE_PARAMETERS
-from disttrain.driver.stepping import SPOILED_WEIGHT
 
 
 class ElasticWeights(WeightsInVector):
-    """`sharded.py` has the same methods for a sharded site."""
+    """The weights of a site with a whole model. `sharded.py` has the same methods for a sharded site."""
+
+    may_end_without_exchanges = True
 
     @property
     def worker(self) -> list[int]:
@@ -25,27 +27,25 @@ class ElasticWeights(WeightsInVector):
 
     def serve_a_script(self, also_exchanges: Callable[[int], bool]) -> bool:
         """Starts no roll calls, and only notes that the loop is a user's script."""
-        self._watches_for_writes = True
+        self.watches_for_writes = True
         return False
 
-    def _mark_baseline(self) -> None:
-        super()._mark_baseline()
-        if not self._watches_for_writes:  # a site that ends early makes no last exchanges, but must still notice loaded weights
-            self._overwrites.after_a_move()
-
-    def _restart_from_loaded_weights(self) -> None:
-        has_begun = self._step > 0 or self.world.is_newcomer  # a newcomer has the run's state by now
-        if has_begun and self._step != self.strategy.context.total_steps:
+    def restart_from_loaded_weights(self, steps_made: int) -> None:
+        """Allows a load only before the first step and after the last."""
+        has_begun = steps_made > 0 or self.world.is_newcomer  # a newcomer has the run's state by now
+        if has_begun and steps_made != self.strategy.context.total_steps:
             raise UserError(LOADED_IN_THE_MIDDLE)
-        super()._restart_from_loaded_weights()
+        super().restart_from_loaded_weights(steps_made)
 
-    def _before_widening(self, step: int) -> None:
+    def before_widening(self, step: int) -> None:
         raise UserError(NO_MORE_PARAMETERS)
 
     def are_spoiled(self) -> bool:
+        """Returns whether a weight is so large, or not finite, that only the common model can save this site."""
         return not bool(torch.linalg.vector_norm(self.strategy.x, float("inf")) < SPOILED_WEIGHT)
 
     # --- the whole model, as the run knows it --------------------------------------------------------------------------------
+    # Snapshots and comparisons between sites are of whole models. Here, the process has all of it, so nothing is gathered.
 
     def frozen(self) -> Mapping[str, Tensor]:
         return {name: parameter for name, parameter in self.module.named_parameters() if not parameter.requires_grad}

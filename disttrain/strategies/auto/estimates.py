@@ -2,6 +2,9 @@
 
 There are three sources: the workers' reports of their times during training, the last probe of the link with test messages, and
 the user's settings. `measuring.py` has the first two.
+
+``link`` is the speed on which choices rest. It is the last probe's, unless ``assumed_link`` stands in for probing: the user's
+setting, or ``UNPROBED`` in an elastic run. ``optimistic_link`` only decides whether another probe could change anything.
 """
 
 import statistics

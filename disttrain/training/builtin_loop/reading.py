@@ -1,4 +1,9 @@
-"""Reads a worker's samples for the built-in loop."""
+"""Reads a worker's samples for the built-in loop.
+
+A step's batch is cut into one *slot* for each worker, all of one size. The balancer's ``Row`` says how many samples each worker
+takes in a step. If these shares are uneven, a worker takes them from the slots laid end to end. Its share is then cut into
+passes.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -25,8 +30,8 @@ class BatchReader:
         self._session, self._dataset, self._order = session, dataset, order
         self._balancer = session.attached.balancer
         self._weigh = weigher(objective, dataset)
-        self._targets: list[Tensor] = []
-        self._ahead: tuple[Tensor, tuple[Tensor, Tensor]] | None = None
+        self._targets: list[Tensor] = []  # of the batches whose tokens are not counted yet
+        self._ahead: tuple[Tensor, tuple[Tensor, Tensor]] | None = None  # the indices of a prefetched batch, and that batch
 
     def indices(self, steps_made: int, row: Row, worker: int | None = None) -> Tensor:
         """Returns the sample indices of a worker, by default this one, for the step after ``steps_made`` steps."""
@@ -53,6 +58,7 @@ class BatchReader:
         return passes_of(self.indices(steps_made, row), size, self._weigh, self._balancer.rules.least, factor)
 
     def take(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the inputs and targets of these samples, on the worker's device."""
         ahead, self._ahead = self._ahead, None  # the prefetch is useless if steps were skipped, or shares have changed
         batch = ahead[1] if ahead is not None and torch.equal(ahead[0], indices) else self._dataset.batch(indices)
         self._targets.append(batch[1])
@@ -74,5 +80,6 @@ class BatchReader:
 
 
 def slot_of(session: Session, order: Order, steps_made: int, worker: int) -> Tensor:
+    """Returns the sample indices in a worker's slot, for the step after ``steps_made`` steps."""
     world = session.world
     return slot_among(order, session.config.training, world.size, world.lacks_founders, steps_made, worker)

@@ -21,8 +21,8 @@ from disttrain.core.log import logger
 from disttrain.core.modules import training_mode
 from disttrain.core.random import seed_model, seed_worker
 from disttrain.driver.counters import InterfaceCounter
+from disttrain.driver.divergence import MOST_NON_FINITE as MOST_NON_FINITE
 from disttrain.driver.model_function import model_metadata, refuse_other_function
-from disttrain.driver.stepping import MOST_NON_FINITE as MOST_NON_FINITE
 from disttrain.elastic_runs.driver.account import ElasticAccount, account_for, elastic_of, member_of
 from disttrain.elastic_runs.driver.member import SiteDiverged, TooLate, wait_for_the_summary
 from disttrain.recording.display import Display
