@@ -37,6 +37,9 @@ def chosen(strategy: str | StrategyConfig, settings: dict[str, Any]) -> Strategy
     # The round trip through JSON turns configs among the settings into plain values, as a file would have them.
     text = json.dumps({"strategy": given | settings}, default=lambda config: config.model_dump(mode="json"))
     config = from_tree(json.loads(text), Origin("attach()"), _Chosen).strategy
+    if getattr(config, "inner", None) == "fsdp":
+        raise UserError("strategy.inner=fsdp shards a model before its optimizer is built, which only a run with a config can: "
+                        "remove inner and group_size, and call fully_shard with a row for each group in its mesh")  # fmt: skip
     if isinstance(strategy, StrategyConfig):  # its defaults stay defaults, which a resumed run may replace by its own
         config.model_fields_set.intersection_update({"name", *strategy.model_fields_set, *settings})
     rank = dist.get_rank() if dist.is_initialized() else int(os.environ.get("LOCAL_RANK", "0"))

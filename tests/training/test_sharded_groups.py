@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+import disttrain
 from disttrain.config import ConfigError, load_config
 from disttrain.core.dtensors import is_sharded, shard_of
 from disttrain.core.errors import UserError
@@ -296,3 +297,9 @@ def with_an_optimizer(folder):
 
 def test_an_optimizer_that_holds_the_whole_parameters_is_refused(launched, tmp_path):
     assert "the SGD that prepare() was given holds the old ones" in launched(2, with_an_optimizer, tmp_path)[0]
+
+
+def test_attach_says_that_it_cannot_shard():
+    module = nn.Linear(2, 2)
+    with pytest.raises(UserError, match="call fully_shard with a row for each group in its mesh"):
+        disttrain.attach(module, torch.optim.SGD(module.parameters()), "diloco", group_size=2, inner="fsdp")
