@@ -11,8 +11,9 @@ has a folder, whose `route.py` has a function ``begin``:
 The first two hand their gradients to a strategy, through `gradient_jobs.py`. The other two hand their buffers to
 `shard_exchange/`, which knows no library. `fsdp2/` has what both routes for FSDP2 need.
 
-No other package uses the private names of these libraries. Nothing here imports the driver, so a route works in an unedited
-program. ``CONTRIBUTING.md`` lists what a route for a further library needs.
+No other package imports the private names of these libraries. Nothing here imports the driver, so a route works in an unedited
+program. `programs/` notices such a program's models, and `integrations/` takes those that ``attach`` is given.
+``CONTRIBUTING.md`` lists what a route for a further library needs.
 
 The other files serve all routes:
 
@@ -21,5 +22,5 @@ The other files serve all routes:
 - `parameters.py`, `step_gradients.py` and `partial_gradients.py` look after a model's tensors, and `optimizer_steps.py` notices
   the program's steps.
 - `program_traffic.py` counts the bytes of the program's own collectives, and `collectives.py` their waiting.
-- `switching.py` changes a model's route again and again, for ``disttrain profile``.
+- `switching.py` changes a model's route again and again, for ``disttrain profile``. It has a class for each library.
 """

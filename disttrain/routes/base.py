@@ -51,7 +51,7 @@ class BaselineTraffic:
     is_estimate: bool = False
     num_bytes: int = 0
     cast_bytes: int = 0
-    """The bytes of ``ddp_cast``. They are 0 until gradients have passed the route."""
+    """The bytes of ``ddp_cast``. While they are 0, no gradients have passed the route, and the run reports no gain."""
 
     def times(self, factor: float) -> "BaselineTraffic":
         return replace(self, num_bytes=round(self.num_bytes * factor), cast_bytes=round(self.cast_bytes * factor))
@@ -61,10 +61,11 @@ class Route:
     """Replaces a library's collectives among the processes of a ``world``, until :meth:`close`. The base class replaces none.
 
     A subclass installs its hooks when it is built, and registers their removal with ``undo``. These hooks must keep it alive
-    for as long as the model lives. It works without any further call, so the program keeps its loop and its optimizer.
+    for as long as the model lives. The program keeps its loop and its optimizer, and need call nothing. Only a scaled loss
+    must be made known, by :meth:`set_loss_scale`.
 
     Attributes:
-        baseline: counts what the library's own collectives would have sent; None if the route does not count that.
+        baseline: the route adds to it what each collective that it replaces would have sent. None: it replaces none.
     """
 
     baseline: BaselineTraffic | None = None

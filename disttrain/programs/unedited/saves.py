@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from disttrain.routes.deepspeed import whole_shape
+
 WHOLE = (nn.Module, torch.Tensor, np.ndarray, torch.TypedStorage, torch.UntypedStorage, type, ModuleType)
 """The attributes of these are not searched."""
 
@@ -20,7 +22,7 @@ def holds_weights(saved: Any, trained: Iterable[nn.Parameter]) -> bool:
     ``pickle`` gives each tensor's storage to ``torch.save``. That counts if a trained parameter lies in it.
     """
     parameters = list(trained)
-    of_each = [tuple(getattr(each, "ds_shape", each.shape)) for each in parameters]  # ZeRO-3 leaves the parameter itself empty
+    of_each = [whole_shape(each) for each in parameters]
     shapes = {shape for shape in of_each if len(shape) > 1} | ({(sum(map(prod, of_each)),)} if parameters else set())
     for key, value in _leaves("", saved, set()):
         if isinstance(value, nn.Module | nn.Parameter):

@@ -3,12 +3,14 @@
 import platform
 import sys
 from collections.abc import Sequence
+from math import prod
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from disttrain import __version__
+from disttrain.routes.deepspeed import whole_shape
 from disttrain.routes.switching import Switchable, SwitchableFSDP, SwitchableZeRO
 from disttrain.strategies.auto.measuring import SECOND, probe
 from disttrain.worlds import TorchWorld
@@ -42,7 +44,7 @@ def setting_of(world: TorchWorld, models: Sequence[Switchable]) -> dict[str, Any
 
 
 def _entries(parameter: torch.Tensor) -> int:
-    return getattr(parameter, "ds_numel", parameter.numel())  # ZeRO-3 leaves the parameter itself empty
+    return prod(whole_shape(parameter))
 
 
 def _device_name(device: torch.device) -> str:

@@ -16,7 +16,7 @@ DeepSpeed is imported only inside functions, which run once the program has impo
 
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 ENGINE = "DeepSpeedEngine"
 """DeepSpeed may not be installed, so its class is known by name."""
@@ -28,3 +28,8 @@ def engine_in(model: Any) -> Any:
         return None
     inner = getattr(model, "_forward_module", model)
     return inner if any(kind.__name__ == ENGINE for kind in type(inner).__mro__) else None
+
+
+def whole_shape(parameter: Tensor) -> tuple[int, ...]:
+    """Returns the shape of any parameter. ZeRO-3 leaves its parameters empty between their passes."""
+    return tuple(getattr(parameter, "ds_shape", parameter.shape))

@@ -1,8 +1,8 @@
 """The two collectives of a full shard, for a route that takes them from a sharding library.
 
 The library reduces some parameters together, such as a layer's. For each such set, a route makes a ``GradientBucket``, and calls
-:meth:`FullShard.reduce_scatter_`. For an all-gather, it takes rows from the copy of `weights.py`, and calls
-:meth:`FullShard.gather_inside_`.
+:meth:`FullShard.reduce_scatter_`. Before an all-gather, it lets `passes.py` look for changed weights, and refreshes their copy in
+`weights.py`. It then takes the rows from that copy, and calls :meth:`FullShard.gather_inside_`.
 
 On a CPU, both block. On a GPU, they are queued on the caller's stream (``Lane.run``), so they overlap with computing wherever the
 library's own would.
