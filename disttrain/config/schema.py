@@ -336,8 +336,11 @@ class RunConfig(Config):
     @classmethod
     def _can_be_sharded(cls, value: TrainingConfig, info: ValidationInfo) -> TrainingConfig:
         if value.sharding == "none":
-            if _shards_in_groups(info.data.get("strategy")) and getattr(info.data.get("optimizer"), "sharding", None):
-                raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
+            if _shards_in_groups(info.data.get("strategy")):
+                if value.precision == "fp16":
+                    raise ValueError("strategy.inner=fsdp cannot scale the loss for precision=fp16: use bf16, or inner=zero1")
+                if getattr(info.data.get("optimizer"), "sharding", None):
+                    raise ValueError("strategy.inner=fsdp divides the optimizer's work too: remove optimizer.sharding")
             return value
         if value.compile or value.precision == "fp16":
             raise ValueError(f"sharding={value.sharding} works neither with compile=true nor with precision=fp16: remove that")
@@ -407,6 +410,9 @@ class RunConfig(Config):
             )
         with users_mistakes("strategy: "):
             self.workers_strategy.check_world(world_size)
+        self.check_batch_size(world_size)
+
+    def check_batch_size(self, world_size: int) -> None:
         batch_size, passes = self.training.batch_size, self.training.gradient_accumulation
         multiple = world_size * passes
         if batch_size % multiple:

@@ -23,12 +23,6 @@ OF_OWN_ROWS = ("factor", SERVER_ERROR)
 """PowerSGD's factors and the errors of two phases depend on how matrices are cut. They begin anew."""
 
 
-def facts_of(shared: dict[str, Any]) -> dict[str, Any]:
-    """Returns what `training/checkpoint/finding.py` must know of an earlier release's groups."""
-    strategy = shared.get("config", {}).get("strategy", {})
-    return {"group_size": strategy["group_size"], "groups_are_workers": True} if strategy.get("inner") == "fsdp" else {}
-
-
 def as_one_worker(manifest: Manifest, group: Sequence[int], attached: Attachment, fresh: Callable[[], Snapshot]) -> Snapshot:
     """Returns the files of a ``group``'s members as the snapshot of a sharded worker. The caller refuses another run's."""
     members = [manifest.snapshot(rank, fresh) for rank in group]

@@ -159,6 +159,34 @@ def test_a_script_counts_each_process_as_a_worker_with_data_and_states_of_its_ow
     assert launched(4, with_a_loader, tmp_path) == [([rank, 4 + rank], 2 * rank, (rank, 4)) for rank in range(4)]
 
 
+def validated_in_parts(folder):
+    run = run_in_groups(folder)
+    run.prepare(nn.Linear(1, 2))
+    return run.validated(float(run.rank), samples=1 + run.rank)
+
+
+def test_the_validation_of_every_process_counts(launched, tmp_path):
+    assert launched(4, validated_in_parts, tmp_path) == [pytest.approx((2 + 6 + 12) / 10)] * 4
+
+
+def refusal_of(folder, mistake):
+    rank = int(os.environ["RANK"])
+    settings = {"passes": f"training.gradient_accumulation={1 + rank}", "stream": "training.batch_size=3"}
+    with pytest.raises(UserError) as refused:  # noqa: PT012
+        run = run_in_groups(folder, settings.get(mistake, "training.batch_size=4"))
+        run.prepare(nn.Linear(1, 2))
+        next(run.shard(iter(range(9)) if mistake == "stream" else range(8 + rank)))
+    return str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [("passes", "shard one model need the same"), ("stream", "must be a multiple of 2"), ("lengths", "the same in all")],
+)
+def test_members_that_would_not_share_each_pass_are_refused(launched, tmp_path, mistake, words):
+    assert all(words in each for each in launched(2, refusal_of, tmp_path, mistake))
+
+
 def under_autocast(folder, gather):
     """Losses, and the bytes of a step, if the blocks' parameters are gathered by this class, between two hosts."""
     torch.manual_seed(0)
@@ -273,6 +301,7 @@ def test_settings_that_need_whole_parameters(settings, message):
     ("setting", "message"),
     [
         ("optimizer={name: muon, sharding: float32}", "remove optimizer.sharding"),
+        ("training.precision=fp16", "cannot scale the loss"),
         ("launch.emulated_step_time=0.1", "runs no model that strategy.inner=fsdp could divide"),
     ],
 )

@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from disttrain.core.errors import UserError
-from disttrain.core.versions import CHECKPOINT, migration
 from disttrain.training.checkpoint.store import (
     SHARED,
     CheckpointError,
@@ -194,7 +193,9 @@ def _facts(manifest: Manifest, intact: Mapping[str, Any]) -> dict[str, Any]:
     if SHARED in intact:
         shared = manifest.shared()
         facts["workers"] = members_of(shared)
-        facts |= migration("group_shards").facts_of(shared) if manifest.format < CHECKPOINT.version else {}
+        strategy = shared.get("config", {}).get("strategy", {})
+        if strategy.get("inner") == "fsdp" and not any(name.startswith("part") for name in manifest.files):
+            facts |= {"group_size": strategy["group_size"], "groups_are_workers": True}
     for name in sorted(name for name in intact if name.startswith("rank"))[:1]:
         if arrangement := manifest.content(name, lazily=True).get("driver", {}).get("arrangement"):
             facts.setdefault("group_size", arrangement.get("group_size", 1))

@@ -43,6 +43,7 @@ from disttrain.training.worker.resolving import settle_strategy
 from disttrain.training.worker.session import Session
 from disttrain.worlds.lane_rules import tensors_in
 from disttrain.worlds.process import waiting
+from disttrain.worlds.process.differences import refuse_differences
 from disttrain.worlds.process.rank_info import SCRIPTS_FOLDER, RankInfo
 from disttrain.worlds.process.shutdown import DONE, FAILED, STOPPED, StopRequest, leave, leave_on_errors, leave_world
 
@@ -256,6 +257,10 @@ class Run(Session):
             samples: the number of held-out samples behind ``loss``, by which it is weighted.
         """
         row = torch.tensor([[float(loss) * samples, samples]], dtype=torch.float64, device="cpu")
+        if self.config.shards_in_groups:  # a script counts each member as a worker, which may validate on a part of its own
+            row = self.world.shard_group.sum(row)
+            samples = int(row[0, 1])
+            loss = float(row[0, 0]) / samples if samples else loss
         total, count = sum_over_sites(self, row, float(loss), samples).tolist()
         return total / count if count else math.nan
 
@@ -392,6 +397,7 @@ class Run(Session):
         elif isinstance(data, DataLoader):
             batches = self._repeated(data)
         elif stream:
+            self.config.check_batch_size(self.world_size)  # in groups, so far only their number has had to divide it
             size = training.batch_size // self.world_size // training.gradient_accumulation
             own = EveryNth(data, place, self.world_size, size, seed)
             batches = self._repeated(DataLoader(own, size, drop_last=True, **loader_options))
@@ -402,6 +408,11 @@ class Run(Session):
             yield batch
 
     def _compare_data(self, data: Any, has_a_length: bool) -> None:
+        processes = self.attached.weights.inside  # those of a sharded worker
+        if processes is not None and "data" not in self._results.own:
+            length = {"the data": f"{len(data):,} samples" if has_a_length else "a stream or a DataLoader"}
+            fix = "The processes of a sharded worker divide one data set: give run.shard() the same in all"
+            refuse_differences(processes, "data of the processes", length, fix)
         if self.config.training.own_data:
             self._count_by_samples(data)
         elif "data" not in self._results.own and not self.world.elastic:

@@ -69,6 +69,9 @@ class ShardedProcess(WorkerProcess):
         refuse_other_settings(everybody, config)
         self._device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or isinstance(config.workers_strategy, DDPConfig)
+        if are_one or config.shards_in_groups:  # a worker may then span hosts, and FSDP needs it whole in every pass
+            passes = {"training.gradient_accumulation": config.training.gradient_accumulation}
+            refuse_differences(everybody, "passes", passes, "Hosts that shard one model need the same")
         self._groups = self._divide(config, [0] * len(hosts) if are_one else hosts)
         self._shard_group = ShardGroup(self._groups.shard_group)
         self._mesh = new_mesh(everybody, self._shard_group.ranks)
