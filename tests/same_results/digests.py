@@ -55,7 +55,7 @@ def is_payload(world, x):
 def noting_payloads():
     """Yields a list that gets a digest of each message of this process. It is sorted, because lanes run side by side."""
     sent = []
-    call = World._call
+    call = World._count_the_call
     start_mean = TorchWorld.start_mean_
 
     def noting_call(world, name, x, *rest):
@@ -68,6 +68,6 @@ def noting_payloads():
             sent.append(digest(x))
         return start_mean(world, x)
 
-    with patch.object(World, "_call", noting_call), patch.object(TorchWorld, "start_mean_", noting_mean):
+    with patch.object(World, "_count_the_call", noting_call), patch.object(TorchWorld, "start_mean_", noting_mean):
         yield sent
     sent.sort()
