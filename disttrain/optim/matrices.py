@@ -27,7 +27,7 @@ from disttrain.worlds.shards import division_of, own_gradient
 from disttrain.worlds.world import World
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class MatrixBlock:
     """One matrix of a parameter, or several of the same shape; blocks of the same parameter and rows are equal."""
 
@@ -39,6 +39,14 @@ class MatrixBlock:
     """Appended to the names of the block's state; empty if the block is the whole parameter."""
     flat: bool
     """Whether all axes but the first are flattened into one."""
+
+    def __hash__(self) -> int:
+        return hash((id(self.parameter), self.start, self.stop))
+
+    def __eq__(self, other: object) -> bool:
+        """A dataclass's own comparison would compare the parameters' values, from Python 3.13 on."""
+        is_of_it = isinstance(other, MatrixBlock) and other.parameter is self.parameter
+        return is_of_it and all(getattr(self, name) == getattr(other, name) for name in ("start", "stop", "suffix", "flat"))
 
     @property
     def part(self) -> Tensor:
