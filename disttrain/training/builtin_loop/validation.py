@@ -94,7 +94,7 @@ def _batches(session: Session, num_samples: int) -> list[Tensor]:
     if training.own_data:
         taken = min(num_samples, training.validation_batches * training.batch_size)
         return list(torch.arange(taken, device="cpu").split(training.batch_size))
-    batch_size = min(training.batch_size, num_samples - num_samples % session.world.size) or num_samples
+    batch_size = min(training.batch_size, num_samples)
     batches = min(training.validation_batches, num_samples // batch_size)
     return list(torch.arange(batches * batch_size, device="cpu").split(batch_size))
 
