@@ -38,8 +38,12 @@ def bytes_sent_at_the_end():
     return sent
 
 
-def bytes_leaving_the_host(per_host):
-    """By all processes of this host to those of the others, through open connections. All workers call it."""
+def bytes_leaving_the_host(hosts):
+    """By all processes of this host to those of the others, through open connections. All workers call it.
+
+    ``hosts`` is the number of processes on each, or has each rank's host.
+    """
+    hosts = [rank // hosts for rank in range(dist.get_world_size())] if isinstance(hosts, int) else hosts
     dist.barrier()
     sent = {}
     for place in Path("/proc/self/fd").iterdir():
@@ -48,7 +52,7 @@ def bytes_leaving_the_host(per_host):
                 sent[each.getsockname(), each.getpeername()] = bytes_sent_by(each)
     everybody = [None] * dist.get_world_size()
     dist.all_gather_object(everybody, sent)
-    is_here = [rank // per_host == dist.get_rank() // per_host for rank in range(len(everybody))]
+    is_here = [host == hosts[dist.get_rank()] for host in hosts]
     elsewhere = {ends[::-1] for theirs, here in zip(everybody, is_here, strict=True) if not here for ends in theirs}
     return sum(size for theirs in compress(everybody, is_here) for ends, size in theirs.items() if ends in elsewhere)
 

@@ -22,8 +22,7 @@ from torch.compiler import disable as uncompiled
 from torch.optim import Optimizer
 
 from disttrain.worlds.hosts import Hosts
-from disttrain.worlds.process.rank_info import EMULATED_HOSTS
-from disttrain.worlds.process.rendezvous import first_rank_here
+from disttrain.worlds.process.host_finding import ranks_by_the_launcher
 from disttrain.worlds.shard_group import ShardGroup
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.torch_world import TorchWorld
@@ -221,15 +220,6 @@ def ranks_nearby(world: World) -> frozenset[int]:
         return frozenset(rank for rank, number in enumerate(hosts.numbers) if number == hosts.own)
     group = world.shard_group
     return ranks_by_the_launcher() or frozenset(group.ranks if isinstance(group, ShardGroup) else [dist.get_rank()])
-
-
-def ranks_by_the_launcher() -> frozenset[int]:
-    """Returns the processes of this host, if the launcher has said which they are, and that others are elsewhere."""
-    first = first_rank_here()
-    size = "1" if os.environ.get(EMULATED_HOSTS) else os.environ.get("LOCAL_WORLD_SIZE", "")
-    if first is None or not size.isdecimal() or int(size) >= dist.get_world_size():
-        return frozenset()
-    return frozenset(range(first, first + int(size)))
 
 
 @cache

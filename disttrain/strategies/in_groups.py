@@ -1,6 +1,6 @@
 """The base of ``ddp_cast`` and ``compressed``, which can send gradients once for each host instead of once for each worker.
 
-A *group* is a run of consecutive workers, usually those of one host. It first averages its gradients exactly, over its fast link.
+A *group* is usually the workers of one host. It first averages its gradients exactly, over its fast link.
 Each member then averages one part of that mean with the members that have its local rank in the other groups.
 """
 
@@ -15,6 +15,11 @@ from disttrain.strategies.roles import HasArrangement, ReducesInPlace
 from disttrain.worlds.group_lanes import GroupLanes, group_lanes_for
 from disttrain.worlds.world import World
 
+ONLY_CONSECUTIVE = (
+    "note: the ranks of a host are not consecutive, which error feedback needs, so groups of {size} send for themselves. Under "
+    "quantized, a host would send once"
+)
+
 
 class InGroups(ReducesInPlace, HasArrangement, Strategy):
     """Divides the workers into groups of the config's ``group_size``, or else by their hosts. A sharded host is one worker.
@@ -26,17 +31,24 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
     replicated = True
     lockstep = True
     group_lanes: GroupLanes | None = None
+    _takes_any_order = True
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
-        if self.group_lanes is None:
-            self.arrange(self.config.group_size or world.hosts.group_size)
-        else:  # widen() begins again, with the same groups
+        if self.group_lanes is not None:  # widen() begins again, with the same groups
             self.arrange(self.group_size)
+            return
+        self.arrange(self.config.group_size or world.hosts.group_size_in_any_order)
+        if world.hosts.ranks_by_host(self.group_size) and self.local:
+            # A worker's saved errors are those of its part, so the part must follow from its rank alone.
+            self._takes_any_order = False
+            self.arrange(self.config.group_size or world.hosts.group_size)
+            self.context.notify(ONLY_CONSECUTIVE.format(size=self.group_size))
 
     def arrange(self, group_size: int) -> None:
         """Creates the groups' lanes. A subclass then lays out its state."""
-        self.group_lanes = group_lanes_for(self.world, group_size)
+        order = self.world.hosts.ranks_by_host(group_size) if self._takes_any_order else None
+        self.group_lanes = group_lanes_for(self.world, group_size, order)
 
     @property
     def group_size(self) -> int:

@@ -72,8 +72,8 @@ class GroupLanes:
         return self.inside[0].gather(torch.cat([first, *others]) if others else first)
 
 
-def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
-    """Creates the lanes for a world's sharded hosts, or for its groups of ``group_size`` consecutive workers.
+def group_lanes_for(world: World, group_size: int, order: Sequence[int] | None = None) -> GroupLanes | None:
+    """Creates the lanes for a world's sharded hosts, or for its groups, as :func:`in_groups` does.
 
     Returns None if every worker sends its whole gradient. All processes must call it.
     """
@@ -84,7 +84,7 @@ def group_lanes_for(world: World, group_size: int) -> GroupLanes | None:
         return GroupLanes([inside], [across], num_parts=1)
     if group_size == 1:
         return None
-    return in_groups(world, group_size, in_step=True)
+    return in_groups(world, group_size, in_step=True, order=order)
 
 
 def sends_directly(world: World) -> bool:
@@ -98,31 +98,31 @@ def lanes_without_groups(world: World) -> GroupLanes:
     return GroupLanes([], [world.lane("steps across", in_step=True)], num_parts=1)
 
 
-def in_groups(world: World, group_size: int, in_step: bool) -> GroupLanes:
-    """Creates the lanes of groups of consecutive workers.
+def in_groups(world: World, group_size: int, in_step: bool, order: Sequence[int] | None = None) -> GroupLanes:
+    """Creates the lanes of groups of workers that are consecutive in an ``order``, by default that of their ranks.
 
     ``in_step`` says that the groups exchange in every step, and so by nccl between GPUs. Otherwise gloo carries what leaves a
     group.
     """
     check_division(world.size, group_size)
-    inside = lanes_inside(world, group_size, "steps", in_step=True)
-    across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step)
+    inside = lanes_inside(world, group_size, "steps", True, order)
+    across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step, order)
     return GroupLanes(inside, across, num_parts=group_size)
 
 
-def lanes_across(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
-    """Creates a lane for each local rank in the groups of consecutive workers."""
-    local_ranks = range(group_size)
+def lanes_across(world: World, group_size: int, name: str, in_step: bool, order: Sequence[int] | None = None) -> list[Lane]:
+    """Creates a lane for each local rank in the groups. Like any lane, it numbers its members by their ranks."""
+    ranks = order or range(world.size)
     return [
-        world.lane(f"{name} across local rank {local_rank}", range(local_rank, world.size, group_size), in_step)
-        for local_rank in local_ranks
+        world.lane(f"{name} across local rank {each}", sorted(ranks[each::group_size]), in_step) for each in range(group_size)
     ]
 
 
-def lanes_inside(world: World, group_size: int, name: str, in_step: bool) -> list[Lane]:
-    """Creates a lane for each group of consecutive workers."""
+def lanes_inside(world: World, group_size: int, name: str, in_step: bool, order: Sequence[int] | None = None) -> list[Lane]:
+    """Creates a lane for each group."""
+    ranks = order or range(world.size)
     firsts = range(0, world.size, group_size)
-    return [world.lane(f"{name} inside {first}", range(first, first + group_size), in_step) for first in firsts]
+    return [world.lane(f"{name} inside {first}", ranks[first : first + group_size], in_step) for first in firsts]
 
 
 def check_division(num_workers: int, size: int) -> None:

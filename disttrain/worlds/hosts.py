@@ -56,6 +56,17 @@ class Hosts(NamedTuple):
         return gcd(*run_lengths)
 
     @property
+    def group_size_in_any_order(self) -> int:
+        """The same for groups whose workers need not be consecutive."""
+        return gcd(*self.sizes) if self.are_several else 1
+
+    def ranks_by_host(self, group_size: int) -> list[int] | None:
+        """Returns the ranks in an order whose groups each lie inside a host; None if their own order does, or none does."""
+        if self.group_size % group_size == 0 or self.group_size_in_any_order % group_size:
+            return None
+        return sorted(range(len(self.numbers)), key=self.numbers.__getitem__)
+
+    @property
     def crowding(self) -> float:
         """The bytes that leave this host for each byte that a worker sends, if all workers send equally to all others."""
         here = self.numbers.count(self.own)

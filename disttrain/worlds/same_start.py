@@ -8,7 +8,6 @@ progress. It goes through the world, so its bytes are counted. All workers must 
 
 import hashlib
 import math
-import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
@@ -27,6 +26,7 @@ from disttrain.core.hashes import checksum, has_inner_tensors, sha256_of
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.worlds.by_value import DTYPES, equal_up_to_rounding, is_frozen, sample_of
+from disttrain.worlds.process.host_finding import speaks_for_its_host
 from disttrain.worlds.shards import overwrite
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World
@@ -168,7 +168,7 @@ def _merge_valid_rows(world: World, is_valid: bool, average: bool, message: Tens
 
 def logs_for_host(world: World) -> bool:
     """Returns whether this process logs for its host. Each host may have a console of its own."""
-    return world.shard_group.is_leader and (world.rank == 0 or os.environ.get("LOCAL_RANK", "0") == "0")
+    return world.shard_group.is_leader and (world.rank == 0 or speaks_for_its_host())
 
 
 # --- comparing ---------------------------------------------------------------------------------------------------------------

@@ -1,6 +1,5 @@
 """Helpers for a Trainer whose model FSDP2 has sharded. All processes of a site must make the same calls."""
 
-import socket
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
@@ -21,7 +20,8 @@ from disttrain.routes.hybrid.baseline import replacing_meshes
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.every_step import keeps_a_full_shard
 from disttrain.worlds import TorchWorld
-from disttrain.worlds.process.rendezvous import first_rank_here, prepare_gloo
+from disttrain.worlds.process.host_finding import find_hosts
+from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import hybrid_mesh
 from disttrain.worlds.same_start import logs_for_host
 
@@ -50,8 +50,7 @@ def mesh_inside_hosts(device_type: str, reason: str) -> Any:
     """Returns a hybrid mesh that shards inside each host; None if there is one host. All processes must call it."""
     prepare_gloo()
     everybody = TorchWorld()
-    hosts = everybody.exchange_metadata({"host": socket.gethostname(), "node": first_rank_here()})
-    everybody.note_hosts([(each["host"], each["node"]) for each in hosts])
+    find_hosts(everybody, None, {})
     if not everybody.hosts.are_several:
         return None
     size = everybody.hosts.group_size

@@ -3,7 +3,8 @@
 import torch.distributed as dist
 
 from disttrain.core.formatting import readable_bytes
-from disttrain.routes.program_traffic import ProgramTraffic, ranks_by_the_launcher
+from disttrain.routes.program_traffic import ProgramTraffic
+from disttrain.worlds.process.host_finding import ranks_by_the_launcher
 from disttrain.worlds.traffic import Traffic
 
 LEAST_OUTSIDE_BYTES = 100_000

@@ -47,12 +47,12 @@ class FlatGroup:
 
     @property
     def copy(self) -> Tensor:
-        """The rows that this process handles, ``[H, width]``."""
-        return self.buffer[self._hosts.local_rank :: self._hosts.per_host]
+        """The rows that this process handles, ``[H, width]``. They need not be a view."""
+        return self._hosts.rows_of_peers(self.buffer)
 
     @property
     def own(self) -> Tensor:
-        return self.copy[self._hosts.host]
+        return self.buffer[self._hosts.peer_ranks[self._hosts.host]]
 
     def vectors(self) -> list[Tensor]:
         """Returns the entries of each parameter, in the order of ``slices``."""

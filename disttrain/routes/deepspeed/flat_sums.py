@@ -28,7 +28,7 @@ class HostSums:
         self._others: Tensor | None = None  # [H - 1, width], of this step
 
     def nbytes(self, accumulates: bool) -> int:
-        return self.group.copy.numel() * self._dtype(accumulates).itemsize
+        return self._exchange.hosts.num_hosts * self.group.width * self._dtype(accumulates).itemsize
 
     def _dtype(self, accumulates: bool) -> torch.dtype:
         return torch.float32 if self._is_fp16 and accumulates else self._like.dtype

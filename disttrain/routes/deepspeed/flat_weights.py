@@ -60,16 +60,17 @@ class FlatWeights:
             return step(*args, **kwargs)
 
     def _gather(self, olds: Sequence[Tensor]) -> None:
+        hosts = self._exchange.hosts
+        copies = [group.copy for group in self._groups]
         parts = []
-        for group, old in zip(self._groups, olds, strict=True):
-            parts.append(CopiedPart.of_rows(self._exchange.hosts, group.copy, new=group.own.clone()))
-            group.own.copy_(old)
+        for rows, old in zip(copies, olds, strict=True):
+            parts.append(CopiedPart.of_rows(hosts, rows, new=rows[hosts.host].clone()))
+            rows[hosts.host] = old
         self._copy.find_changes(parts, compares=True, may_differ=True)
-        if self._copy.find_changes(
-            parts, may_differ=True
-        ).differed:  # this sends the first call's messages, and reads their checksums
+        checked = self._copy.find_changes(parts, may_differ=True)  # sends the first call's messages, and reads their checksums
+        if checked.differed:
             self._exchange.log_once(HAVE_DIFFERED)
-        for group, part in zip(self._groups, parts, strict=True):
+        for group, rows, part in zip(self._groups, copies, parts, strict=True):
             self._copy.refresh(part)
-            self._exchange.gather_inside_(group.buffer.view(torch.uint8), group.copy.view(torch.uint8))
+            self._exchange.gather_inside_(group.buffer.view(torch.uint8), rows.view(torch.uint8))
             self._baseline.num_bytes += ring_bytes("all_gather", group.buffer.nbytes, group.buffer.is_cuda)

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.routes.base import Route
 from disttrain.routes.fsdp2.inner import fsdp_groups_of, is_a_default
-from disttrain.routes.program_traffic import ProgramTraffic, ranks_by_the_launcher
+from disttrain.routes.program_traffic import ProgramTraffic
+from disttrain.worlds.process.host_finding import ranks_by_the_launcher
 from disttrain.worlds.shards import COUNTED
 from disttrain.worlds.traffic import Traffic, all_gather_wire_bytes, all_reduce_wire_bytes, all_to_all_wire_bytes
 from disttrain.worlds.world import World

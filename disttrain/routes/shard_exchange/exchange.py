@@ -44,9 +44,9 @@ STATE_BYTES = 16
 SHARE_FOR_STATE = 0.5
 """Sums wait for a step's last pass only if they fit into this share of a device's memory, beside the copy and that state."""
 SMALL_GROUPS = (
-    "{cause}. The processes that average their gradients first, and that share a copy of the weights, must be equal groups of "
-    "consecutive ranks. So each group has only {per_host}. A host then sends up to {factor} times the bytes, and a copy takes up "
-    "to {factor} times the memory in each process. Give all hosts equally many processes, with consecutive ranks"
+    "the hosts have {sizes} processes. The processes that average their gradients first, and that share a copy of the weights, "
+    "must be equal groups. So each group has only {per_host}. A host then sends up to {factor} times the bytes, and a copy takes "
+    "up to {factor} times the memory in each process. Give all hosts equally many processes"
 )
 NO_ROOM = (
     "the copy of the weights needs {needed} in each process, because groups of {per_host} share one, and a device has no room "
@@ -61,8 +61,8 @@ EACH_PASS = "note: the loop accumulates gradients, and each pass sends them betw
 
 
 def processes_per_host(world: World, config: InGroupsConfig) -> int:
-    """Returns how many consecutive processes of a ``world`` share a copy of the weights; all of them on a single host."""
-    return config.group_size or (world.hosts.group_size if world.hosts.are_several else world.size)
+    """Returns how many processes of a ``world`` share a copy of the weights; all of them on a single host."""
+    return config.group_size or (world.hosts.group_size_in_any_order if world.hosts.are_several else world.size)
 
 
 class FullShard:
@@ -99,8 +99,8 @@ class FullShard:
 
     def _warn_of_small_groups(self) -> None:
         sizes = sorted(set(self.world.hosts.sizes), reverse=True)
-        cause = f"the hosts have {' and '.join(map(str, sizes))} processes" if sizes[1:] else "a host's ranks are not consecutive"
-        self.warn(SMALL_GROUPS.format(cause=cause, per_host=self.hosts.per_host, factor=sizes[0] // self.hosts.per_host))
+        per_host = self.hosts.per_host
+        self.warn(SMALL_GROUPS.format(sizes=" and ".join(map(str, sizes)), per_host=per_host, factor=sizes[0] // per_host))
 
     # --- gradients -----------------------------------------------------------------------------------------------------
 
@@ -223,7 +223,7 @@ class FullShard:
         hosts = self.world.hosts
         self._weight_bytes += int(num_bytes[self.hosts.host].sum()) * (self.hosts.num_hosts - 1)
         if hosts.are_several:
-            is_here = num_bytes.new_tensor(hosts.numbers).view(num_bytes.shape) == hosts.own
+            is_here = num_bytes.new_tensor(hosts.numbers)[self.hosts.ranks] == hosts.own
             peers_elsewhere = (~is_here).sum(0)
             self.world.traffic.add_between_hosts(hosts.copies * int((num_bytes * is_here * peers_elsewhere).sum()))
 
@@ -269,7 +269,9 @@ class FullShard:
 
     @property
     def _process(self) -> str:
-        return f" in process {self.world.rank} of {self.hosts.num_hosts} x {self.hosts.per_host}"
+        hosts = self.hosts
+        places = "" if hosts.are_consecutive else f" with the ranks {hosts.ranks.tolist()}"
+        return f" in process {self.world.rank} of {hosts.num_hosts} x {hosts.per_host}{places}"
 
     def _named_states(self, bucket: GradientBucket) -> dict[str, Tensor]:
         return {f"{kind} for {bucket.shards[0].name}{self._process}": state for kind, state in bucket.states.items()}

@@ -1,7 +1,8 @@
 """The collectives of a full shard: inside a host, and between the processes that have the same local rank on all hosts.
 
 There are H hosts of G processes, and N = H · G. A library's buffer ``[N, n]`` has a row of n entries for each process. The
-process with local rank g handles the H rows of the processes with local rank g, one on each host.
+process with local rank g handles the H rows of the processes with local rank g, one on each host, in the order of their
+ranks. If the ranks of a host are not consecutive, that order may differ between local ranks, and so may the number of a host.
 """
 
 from collections.abc import Iterator
@@ -20,16 +21,19 @@ PIECE_BYTES = 2**27
 
 
 class HostGroups:
-    """Divides a ``world`` into hosts of ``per_host`` consecutive processes. All processes must make the same calls.
+    """Divides a ``world`` into hosts of ``per_host`` processes. All processes must make the same calls.
 
     Attributes:
         inside: the communicator of this host's processes.
         across: the communicator of the processes with this local rank, one on each host.
         host: the number of this host.
+        ranks: the rank of each host's process with each local rank, ``[H, G]``.
+        peer_ranks: the ranks of the processes whose rows this process handles.
     """
 
     def __init__(self, world: World, per_host: int) -> None:
-        group_lanes = in_groups(world, per_host, in_step=True)  # used in every step, so by nccl
+        order = world.hosts.ranks_by_host(per_host)
+        group_lanes = in_groups(world, per_host, in_step=True, order=order)  # used in every step, so by nccl
         [inside] = group_lanes.inside
         [across] = group_lanes.across.values()
         assert isinstance(inside, TorchLane)
@@ -38,12 +42,20 @@ class HostGroups:
         self.across = across
         self.per_host = per_host
         self.num_hosts = world.size // per_host
-        self.host, self.local_rank = divmod(world.rank, per_host)
+        self.host, self.local_rank = across.rank, inside.rank
+        self.ranks = torch.tensor(order or range(world.size), device="cpu").view(-1, per_host).sort(0).values
+        self.peer_ranks: list[int] = self.ranks[:, self.local_rank].tolist()
+        self._scattered = self.ranks.to(world.device) if order else None  # the ranks, if no view can select a host's rows
 
     @property
-    def peer_ranks(self) -> range:
-        """The ranks of the processes whose rows this process handles."""
-        return range(self.local_rank, self.num_hosts * self.per_host, self.per_host)
+    def are_consecutive(self) -> bool:
+        return self._scattered is None
+
+    def rows_of_peers(self, buffer: Tensor) -> Tensor:
+        """Returns the rows ``[H, n]`` of a ``buffer [N, n]`` that this process handles: a view, if the ranks are consecutive."""
+        if self._scattered is None:
+            return buffer[self.local_rank :: self.per_host]
+        return buffer[self._scattered[:, self.local_rank].to(buffer.device)]
 
     @property
     def other_hosts(self) -> list[int]:
@@ -53,11 +65,13 @@ class HostGroups:
         """Adds the ``buffer [N, n]`` of this host's processes, and multiplies the sums by ``factor``.
 
         This process's own row is written to ``own [n]``. Returns the rows ``[H - 1, n]`` for the other hosts, in the buffer's
-        memory. Allocating them would fragment a GPU's memory.
+        memory if the ranks are consecutive. Allocating them would fragment a GPU's memory.
         """
         if buffer.dtype == torch.float16 and factor < 1:  # the sum may overflow where the mean does not
             buffer.mul_(factor)
             factor = 1.0
+        if self._scattered is not None:
+            buffer = buffer[self._scattered.flatten().to(buffer.device)]
         others = buffer[: self.num_hosts - 1]
         for hosts, by_local_rank in self._in_batches(buffer):
             staged = by_local_rank if len(hosts) == 1 else by_local_rank.clone(memory_format=torch.contiguous_format)
@@ -78,9 +92,11 @@ class HostGroups:
             buffer.copy_(rows)
             return
         for hosts, by_local_rank in self._in_batches(buffer):
-            staged = by_local_rank if len(hosts) == 1 else by_local_rank.new_empty(by_local_rank.shape)
+            staged = by_local_rank if len(hosts) == 1 and self.are_consecutive else by_local_rank.new_empty(by_local_rank.shape)
             self.inside.gather_into_(staged.view(self.per_host, -1), rows[hosts.start : hosts.stop].contiguous().view(-1))
-            if staged is not by_local_rank:
+            if self._scattered is not None:
+                buffer[self._scattered[hosts.start : hosts.stop].T.to(buffer.device)] = staged
+            elif staged is not by_local_rank:
                 by_local_rank.copy_(staged)
 
     def _in_batches(self, buffer: Tensor) -> Iterator[tuple[range, Tensor]]:

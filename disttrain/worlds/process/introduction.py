@@ -6,7 +6,7 @@ from typing import Any
 
 from disttrain.core.errors import UserError
 from disttrain.worlds import TorchWorld, World
-from disttrain.worlds.process.rendezvous import first_rank_here
+from disttrain.worlds.process.host_finding import find_hosts
 from disttrain.worlds.process.waiting import WaitWatch
 
 
@@ -18,8 +18,7 @@ def introduce(world: World, local_rank: int | None = None, **metadata: Any) -> l
     metadata = {"host": socket.gethostname()} | metadata
     if not isinstance(world, TorchWorld) or world.size == 1 or world.elastic:
         return world.exchange_metadata(metadata)
-    everybody = world.exchange_metadata(metadata | {"node": first_rank_here(local_rank)})
-    world.note_hosts([(worker["host"], worker.get("node")) for worker in everybody])
+    everybody = find_hosts(world, local_rank, metadata)
     WaitWatch(world, [worker["host"] for worker in everybody])  # starts a thread, which runs until the world is gone
     return everybody
 

@@ -36,7 +36,7 @@ from disttrain.worlds.process.network import (
     nccls_other_interface,
     route_to,
 )
-from disttrain.worlds.process.rank_info import EMULATED_HOSTS, RankInfo
+from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.reachability import unreachable
 from disttrain.worlds.process_groups import make_room_for_peers
 from disttrain.worlds.torch_world import timeout_of
@@ -262,16 +262,3 @@ def connect_launched_hosts(timeout: timedelta | None) -> None:
         info = RankInfo.from_environment()
         if not info.one_host:
             connect_hosts(launcher_rendezvous(info, max(MEETING, timeout or MEETING)))
-
-
-def first_rank_here(local_rank: int | None = None) -> int | None:
-    """Returns the rank of the first process on this node; None if no launcher has said which are there.
-
-    Host names alone would not do, because containers on different machines may have the same.
-    """
-    if os.environ.get(EMULATED_HOSTS):
-        return dist.get_rank()
-    given = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID", "")
-    if local_rank is None and given.isdecimal():
-        local_rank = int(given)
-    return None if local_rank is None else dist.get_rank() - local_rank

@@ -50,7 +50,7 @@ def _adjusted(cluster: Cluster, rank: int, key: str, value: Any) -> Any:
         return [_adjusted(cluster, rank, "", each) for each in value]
     if isinstance(value, str):
         return value.replace(HOST_NAME, f"host-{cluster.host_of(rank)}") if first else value
-    return {"node": first, "rank": rank, "local_rank": rank - first}.get(key, value) if value == 0 else value
+    return {"rank": rank, "local_rank": rank - first}.get(key, value) if value == 0 else value
 
 
 def install(cluster: Cluster) -> None:
