@@ -5,6 +5,7 @@ A loop under ``disttrain attach``, a loop that calls ``attach()``, a Trainer and
 """
 
 import time
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, NamedTuple
 
@@ -39,7 +40,8 @@ class RouteAccount:
         steps: the optimizers' steps so far.
     """
 
-    def __init__(self, strategy: str, traffic: Traffic | None = None) -> None:
+    def __init__(self, strategy: str, traffic: Traffic | None = None, on_step: Callable[[], None] = lambda: None) -> None:
+        self._on_step = on_step
         self.traffic = traffic or Traffic()
         self.steps = 0
         self._strategy = strategy
@@ -116,6 +118,7 @@ class RouteAccount:
     def after_step(self) -> None:
         self.steps += 1
         self._stepped_at = time.perf_counter()
+        self._on_step()
 
     def close(self) -> None:
         self._undo.close()

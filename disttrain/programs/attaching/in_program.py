@@ -10,6 +10,7 @@ from disttrain.core.errors import UserError
 from disttrain.integrations.unwrapping import SHARDED, trains_with_deepspeed
 from disttrain.programs.attaching.instructions import Instructions
 from disttrain.programs.attaching.layers import as_settings_of_auto, layers_of
+from disttrain.programs.attaching.on_ray import driver_of_this_worker
 from disttrain.programs.unedited.averaging import Averaging
 from disttrain.programs.unedited.presence import (
     announce_presence,
@@ -19,6 +20,7 @@ from disttrain.programs.unedited.presence import (
 )
 from disttrain.programs.unedited.watch import Guest, ModelWatch
 from disttrain.routes.deepspeed.support import refuse_other_strategies, refuse_what_needs_a_driver
+from disttrain.worlds.process.host_finding import is_a_ray_worker
 from disttrain.worlds.process.rendezvous import connect_launched_hosts
 
 ONLY_IN_TRAINERS = (
@@ -69,7 +71,8 @@ class InAttachedProgram(InProgram):
         self._layers = layers_of(instructions.overrides, instructions.joins)
         self._trainers = WeakSet[Any]()
         config = self._layers.strategy if "strategy" in self._layers.model_fields_set else None
-        self._averaging = Averaging(config, self._refusal_of_loops(), self._leave_a_receipt)
+        driver = driver_of_this_worker() if is_a_ray_worker() else None
+        self._averaging = Averaging(config, self._refusal_of_loops(), instructions.leave_a_receipt, driver)
         super().__init__(self._averaging)
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -101,7 +104,7 @@ class InAttachedProgram(InProgram):
                 refuse_absent_processes(self._task)
                 self._attach_to(trainer)
                 self._trainers.add(trainer)
-                self._leave_a_receipt()
+                self._instructions.leave_a_receipt()
             return original(trainer, *args, **kwargs)
 
     def _attach_to(self, trainer: Any) -> None:
@@ -122,7 +125,3 @@ class InAttachedProgram(InProgram):
         if self._instructions.joins:
             return ONLY_IN_TRAINERS.format("--join")
         return "" if self._layers.optimizer is None else ONLY_IN_TRAINERS.format("the setting optimizer")
-
-    def _leave_a_receipt(self) -> None:
-        with suppress(OSError):  # a launcher has started this process on another host, or as another user
-            self._instructions.receipt.touch()

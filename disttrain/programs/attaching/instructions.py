@@ -7,6 +7,7 @@ process has no disttrain at all. A join line is a secret, and programs print the
 import json
 import os
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal, Self
@@ -14,7 +15,7 @@ from typing import Literal, Self
 from disttrain.core.errors import UserError
 from disttrain.programs.attaching.startup import sitecustomize
 
-JOIN_VARIABLE = "DISTTRAIN_ATTACH_JOIN"
+JOIN_VARIABLE = sitecustomize.JOIN_VARIABLE
 
 
 @dataclass(frozen=True)
@@ -33,9 +34,13 @@ class Instructions:
 
     def environment(self) -> dict[str, str]:
         """Returns this process's variables, with those that bring disttrain into each Python."""
+        return {**os.environ, "PYTHONPATH": self.before(os.environ.get("PYTHONPATH", ""))}
+
+    def before(self, search_path: str) -> str:
+        """Returns a value of ``PYTHONPATH`` that begins with these instructions."""
         entry = f"{sitecustomize.MARK}{self.verb}.{urlsafe_b64encode(json.dumps(asdict(self)).encode()).decode()}"
-        entries = [os.path.dirname(sitecustomize.__file__), entry, os.environ.get("PYTHONPATH")]
-        return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, entries))}
+        ours = os.pathsep.join([os.path.dirname(sitecustomize.__file__), entry])
+        return search_path if search_path.startswith(ours) else os.pathsep.join(filter(None, [ours, search_path]))
 
     def join_line(self) -> str | None:
         if self.joins and JOIN_VARIABLE not in os.environ:
@@ -46,6 +51,10 @@ class Instructions:
     def receipt(self) -> Path:
         """The file that a process creates once it is sure to tell the user what has become of the strategy."""
         return Path(self.folder, "attached")
+
+    def leave_a_receipt(self) -> None:
+        with suppress(OSError):  # a launcher has started this process on another host, or as another user
+            self.receipt.touch()
 
     @property
     def results(self) -> Path:

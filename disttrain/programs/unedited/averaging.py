@@ -36,6 +36,7 @@ from disttrain.routes.hybrid.route import has_a_plain_hybrid_mesh, start_replica
 from disttrain.routes.optimizer_steps import StepWatch
 from disttrain.routes.refusals import needs_no_optimizer, refuse_what_needs_an_optimizer
 from disttrain.strategies import DDPConfig, QuantizedConfig, StrategyConfig
+from disttrain.worlds.process.host_finding import speaks_for_its_host
 
 STEPS_TO_NOTICE = 5
 """An optimizer's step before which its gradients must have passed the strategy. Programs also step to set an optimizer up."""
@@ -79,15 +80,23 @@ class Averaging(Guest):
     Args:
         refusal: the reason why no model may get the strategy, if there is one.
         on_telling: is called once this process is sure to tell the user what has become of the strategy.
+        leave_lines: takes the closing lines after every step, if another process prints them.
     """
 
-    def __init__(self, config: StrategyConfig | None, refusal: str, on_telling: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: StrategyConfig | None,
+        refusal: str,
+        on_telling: Callable[[], None],
+        leave_lines: Callable[[list[str]], None] | None = None,
+    ) -> None:
         self.config = config or QuantizedConfig()
         self.task = f"strategy.name={self.config.name}"
         self._is_chosen = config is not None
         self._refusal = refusal
         self._on_telling = on_telling
-        self._account = RouteAccount(self.config.name)
+        self._leave_lines = leave_lines
+        self._account = RouteAccount(self.config.name, on_step=self._after_step)
         self._setup = RouteSetup(self.config, self._account.traffic)
         self._ddp_routes = WeakKeyDictionary[nn.Module, DDPRoute]()
         self._models = WeakKeyDictionary[nn.Module, BaselineTraffic | None]()  # None: it has made no pass with a route
@@ -241,12 +250,16 @@ class Averaging(Guest):
         if number == STEPS_TO_NOTICE and not (self._keeps_an_exchange or attached_optimizers):
             self._warn_if_idle(optimizer)
 
+    def _after_step(self) -> None:
+        if self._leave_lines is not None and self._account.has_exchanged and speaks_for_its_host():
+            self._leave_lines(self._account.closing_lines())
+
     def _warn_if_idle(self, optimizer: Optimizer) -> None:
         cause = self._cause_of_idleness(optimizer)
         if cause and cause not in self._warned_of:
             self._warned_of.add(cause)
             self._on_telling()
-            if _speaks():
+            if speaks_for_its_host():
                 logger.warning(f"{type(optimizer).__name__} makes its step {STEPS_TO_NOTICE}, and none of its gradients has "
                                f"passed the strategy, so disttrain changes nothing for them. {cause}")  # fmt: skip
 
@@ -278,10 +291,12 @@ class Averaging(Guest):
         if self._closing_process != os.getpid():  # a data loader's worker has inherited this, or it has run
             return
         self._closing_process = None
+        if self._leave_lines is not None and self._account.has_exchanged:
+            return
         lines = self._account.closing_lines()
         for line in lines:
             _tell(line)
-        if not (lines or self._keeps_an_exchange or _has_failed()) and _speaks():
+        if not (lines or self._keeps_an_exchange or _has_failed()) and speaks_for_its_host():
             logger.warning(NO_GRADIENTS if self._warned_of else f"{NO_GRADIENTS}. The program may have had no step left to make")
         if (lines or self._has_a_trainer) and self._outside is not None and not _has_failed():
             for line in self._outside.lines():
@@ -293,11 +308,6 @@ def _has_failed() -> bool:
     return hasattr(sys, "last_value") or isinstance(sys.exception(), Exception)
 
 
-def _speaks() -> bool:
-    """Returns whether this process prints for its host."""
-    return os.environ.get("LOCAL_RANK", "0") == "0"
-
-
 def _tell(text: str) -> None:
-    if _speaks():
+    if speaks_for_its_host():
         logger.info("%s", text)

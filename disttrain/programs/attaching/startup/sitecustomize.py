@@ -31,10 +31,20 @@ _ALWAYS = [
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel.__init__", "refuse_sharding"),
     ("torch.optim.optimizer", "Optimizer.__init__", "build_optimizer"),
     ("deepspeed.runtime.engine", "DeepSpeedEngine.__init__", "build_engine"),
+    ("deepspeed.launcher.multinode_runner", "MultiNodeRunner.add_export", "export_to_hosts"),
+    ("accelerate.utils.environment", "convert_dict_to_env_variables", "write_deepspeed_env"),
+]
+_ON_RAY = [
+    ("ray._private.services", "start_raylet", "start_ray_node"),
+    ("ray.dashboard.modules.job.sdk", "JobSubmissionClient.submit_job", "submit_ray_job"),
+    ("ray._private.worker", "connect", "connect_to_ray"),
+    ("ray.actor", "ActorClass._remote", "create_ray_actor"),
+    ("ray._private.worker", "disconnect", "leave_ray"),
 ]
 WRAPPED = {
     "attach": [
         *_ALWAYS,
+        *_ON_RAY,
         ("transformers.trainer", "Trainer.train", "train"),
         ("lightning.pytorch.trainer.trainer", "Trainer.fit", "train"),
         ("pytorch_lightning.trainer.trainer", "Trainer.fit", "train"),
@@ -55,11 +65,42 @@ WRAPPED = {
         ("ray.dashboard.modules.job.sdk", "JobSubmissionClient.submit_job", "refuse_ray"),
     ],
 }
-"""For each verb: a module, a function in it, and its wrapper in `in_program.py`, `in_profiled_program.py` or `arrival.py`."""
+"""For each verb: a module, a function in it, and its wrapper: here, or in `in_program.py`, `in_profiled_program.py`,
+`on_ray.py` or `arrival.py`."""
 _TRAINING = ("build_ddp", "build_engine", "fully_shard", "refuse_sharding", "train")
 """The wrappers that show a distributed training. A Python without disttrain is a mere tool until it comes to one of these."""
+_INFERENCE_ENGINES = ("vllm", "sglang")
+"""A process group that one of these packages makes is left alone."""
 _marks: "list[mmap.mmap]" = []
-_of_the_guard: "dict[str, Any]" = {}
+JOIN_VARIABLE = "DISTTRAIN_ATTACH_JOIN"
+_UNGUARDED = "DISTTRAIN_PROFILE_UNGUARDED"
+
+
+def _is_ours(entry: str) -> bool:
+    return entry.startswith(MARK) or entry == os.path.dirname(__file__)
+
+
+def _export_to_hosts(add_export: Any, runner: Any, key: str, value: str) -> None:
+    """DeepSpeed's launcher lets a line of ``.deepspeed_env`` replace a variable. Our entries of the search path stay in front."""
+    if key.strip() == "PYTHONPATH":
+        ours = filter(_is_ours, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+        value = os.pathsep.join([*ours, *(each for each in value.strip().split(os.pathsep) if each and not _is_ours(each))])
+        if _UNGUARDED in os.environ:
+            add_export(runner, _UNGUARDED, os.environ[_UNGUARDED])
+    add_export(runner, key, value)
+
+
+def _write_deepspeed_env(as_lines: Any, current_env: "dict[str, str]") -> Any:
+    """Accelerate appends all its variables to that file, where ours would outlast the command."""
+    variables = {name: value for name, value in current_env.items() if name not in (JOIN_VARIABLE, _UNGUARDED)}
+    variables["PYTHONPATH"] = os.pathsep.join(
+        each for each in variables.get("PYTHONPATH", "").split(os.pathsep) if not _is_ours(each)
+    )
+    return as_lines({name: value for name, value in variables.items() if value or name != "PYTHONPATH"})
+
+
+_without_disttrain: "dict[str, Any]" = {"export_to_hosts": _export_to_hosts, "write_deepspeed_env": _write_deepspeed_env}
+"""The wrappers that also run in a Python that lacks disttrain. The guard of `profile` adds its own."""
 
 
 class _WrappingFinder:
@@ -94,9 +135,11 @@ class _WrappingFinder:
 
         @wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if wrapper in _of_the_guard:
-                return _of_the_guard[wrapper](original, *args, **kwargs)
-            if "torch" not in sys.modules or _is_a_tool(wrapper):
+            if wrapper in _without_disttrain:
+                return _without_disttrain[wrapper](original, *args, **kwargs)
+            is_idle = "torch" not in sys.modules and (module.__name__, function, wrapper) not in _ON_RAY
+            caller = sys._getframe(1).f_globals.get("__name__", "") if wrapper == "connect" else ""
+            if is_idle or caller.partition(".")[0] in _INFERENCE_ENGINES or _is_a_tool(wrapper):
                 return original(*args, **kwargs)
             return _in_program().call(self._instructions, wrapper, original, *args, **kwargs)
 
@@ -157,7 +200,7 @@ def _greet_the_guard(verbs: "Sequence[str]") -> None:
     arrival = module_from_spec(spec)
     spec.loader.exec_module(arrival)
     arrival.arrive(verbs)
-    _of_the_guard.update(arrival.WRAPPERS)
+    _without_disttrain.update(arrival.WRAPPERS)
 
 
 def _run_the_hidden_sitecustomize() -> None:

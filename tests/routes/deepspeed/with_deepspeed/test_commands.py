@@ -71,6 +71,7 @@ def test_deepspeeds_launcher_brings_four_bits_to_the_hosts_that_it_starts():
     Path("pdsh").write_text(PDSH.format(python=sys.executable))
     Path("pdsh").chmod(0o755)
     Path("hostfile").write_text("one slots=1\ntwo slots=1\n")
+    Path(".deepspeed_env").write_text(f"PYTHONPATH={ROOT}{os.pathsep}{os.environ['PYTHONPATH']}\n")  # as Accelerate leaves it
     launcher = ["-m", "deepspeed.launcher.runner", "--hostfile=hostfile", "--no_ssh_check", "--master_addr=127.0.0.1"]
     code, _, errors = run([*ATTACH, *launcher, f"--master_port={free_port()}", PROGRAM, "loop", 2, 12])
     assert code == 0, errors
@@ -129,3 +130,23 @@ def test_profile_times_all_exchanges(kind, stage, passes):
         assert not findings["cut_short"]
         assert errors.count("the loop accumulates gradients") == (stage == 3), "one note serves all turns"
     assert not Path("out/latest").exists()
+
+
+def test_accelerate_leaves_nothing_of_the_command_in_deepspeeds_file():
+    Path("deepspeed").write_text(f"#!{sys.executable}\nimport os\nprint(os.environ['PYTHONPATH'])\n")
+    Path("deepspeed").chmod(0o755)
+    Path("hostfile").write_text("one slots=1\ntwo slots=1\n")
+    launch = ["-m", "accelerate.commands.launch", "--use_deepspeed", "--num_machines=2", "--num_processes=2"]
+    launch += [
+        "--deepspeed_hostfile=hostfile",
+        "--machine_rank=0",
+        "--main_process_ip=127.0.0.1",
+        f"--main_process_port={free_port()}",
+    ]
+    code, search_path, errors = run([*ATTACH, *launch, PROGRAM])
+    assert code == 0, errors
+    assert "disttrain-instructions" in search_path
+    [line] = [each for each in Path(".deepspeed_env").read_text().splitlines() if each.startswith("PYTHONPATH=")]
+    assert str(ROOT) in line
+    assert "disttrain-instructions" not in line
+    assert "startup" not in line
