@@ -5,7 +5,7 @@
 #
 # torch brings CUDA's libraries, so the host needs only NVIDIA's container toolkit, and a driver from version 580 on: torch's
 # default build is for CUDA 13. That has no code for a V100 or older GPUs; see docs/install.md.
-FROM python:3.11-slim
+FROM python:3.14-slim
 
 # Google's Kubernetes mounts the driver's libraries here, and leaves it to the image to find them.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64

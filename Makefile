@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-medium test-triton test-deepspeed test-ray test-slow test-slow-deepspeed test-newest test-oldest same-results lint docs reference bench clean
+.PHONY: quickstart test test-medium test-triton test-deepspeed test-ray test-slow test-slow-deepspeed test-newest test-oldest test-recipe-floors same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -21,28 +21,27 @@ test: .venv/ready-dev
 test-medium: .venv/ready-dev
 	$(BIN)/pytest -m medium $(IN_PARALLEL) tests/$(AREA)
 
-# The GPU's kernels, without a GPU. Triton is no dependency, so it stays outside .venv. `TRITON=3.9.0` tries another version.
-TRITON ?= 3.7.1
+# The GPU's kernels, without a GPU. Triton is no dependency, so it stays outside .venv. `TRITON=3.7.1` tries another version.
+TRITON ?= 3.9.0
 test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 	TRITON_INTERPRET=1 PYTHONPATH=$(CURDIR)/.venv-triton/$(TRITON) $(BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py
 
 # The route for ZeRO, with real DeepSpeed on CPUs. It stays outside .venv too. `DEEPSPEED=0.19.9` tries another version.
-OLDEST_DEEPSPEED := 0.18.4
+OLDEST_DEEPSPEED := 0.16.8
 NEWEST_DEEPSPEED := 0.20.4
 # Its streams and its way to accumulate have changed between these, and both ends have waits that hide a race.
-MIDDLE_DEEPSPEEDS := 0.18.9 0.19.9
+MIDDLE_DEEPSPEEDS := 0.18.4 0.18.9 0.19.9
 DEEPSPEED ?= $(NEWEST_DEEPSPEED)
 test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
 	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/routes/deepspeed/with_deepspeed/test_*.py
 
 test-slow-deepspeed:
-	$(MAKE) test-deepspeed DEEPSPEED=$(OLDEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
 	$(MAKE) test-deepspeed DEEPSPEED=$(NEWEST_DEEPSPEED) OPTIONS='-m "" --all-examples'
 	for version in $(MIDDLE_DEEPSPEEDS); do \
 		$(MAKE) test-deepspeed DEEPSPEED=$$version OPTIONS='-m "" -k "on_gpus or accumulation or fp16"' || exit 1; \
 	done
 
-# Both tiers with what a user who installs today gets, and with the oldest versions that pyproject.toml allows.
+# Both tiers with what a user who installs today gets, and with the oldest versions that all features allow.
 # The newest torch also runs DeepSpeed, and the Triton that it brings. Each part runs even if an earlier one has failed.
 NEWEST_BIN := .venv-newest/bin
 test-newest: .venv-deepspeed/$(NEWEST_DEEPSPEED)/ready
@@ -55,15 +54,26 @@ test-newest: .venv-deepspeed/$(NEWEST_DEEPSPEED)/ready
 	PYTHONPATH=$(CURDIR)/$(<D) $(NEWEST_BIN)/pytest --numprocesses 2 tests/routes/deepspeed/with_deepspeed/test_*.py || status=1; \
 	exit $$status
 
-test-oldest:
-	test -x .venv-oldest/bin/python || $(PYTHON) -m venv .venv-oldest
+# The oldest libraries have no builds for a new Python.
+OLDEST_PYTHON ?= python3.11
+test-oldest: test-recipe-floors
+	test -x .venv-oldest/bin/python || $(OLDEST_PYTHON) -m venv .venv-oldest
 	.venv-oldest/bin/python tests/floors.py > .venv-oldest/floors.txt
 	.venv-oldest/bin/pip install --quiet --constraint .venv-oldest/floors.txt --editable '.[dev]'
 	.venv-oldest/bin/pytest $(IN_PARALLEL)
 
+# DDP, ZeRO and the optimizers in the oldest environment that a recipe may have. The Trainers are those that open-r1 pins.
+RECIPE_BIN := .venv-recipes/bin
+test-recipe-floors:
+	test -x $(RECIPE_BIN)/python || $(OLDEST_PYTHON) -m venv .venv-recipes
+	$(RECIPE_BIN)/python tests/floors.py recipes > .venv-recipes/floors.txt
+	DS_BUILD_OPS=0 $(RECIPE_BIN)/pip install --quiet --constraint .venv-recipes/floors.txt --editable . pytest-xdist pytest-timeout \
+		hypothesis deepspeed==$(OLDEST_DEEPSPEED) transformers==4.52.3 accelerate==1.4.0 trl==0.18.0 'pyarrow<21'
+	$(RECIPE_BIN)/pytest --numprocesses 2 $$(grep -v '^#' tests/at_recipe_floors.txt)
+
 # A head of Ray asks the clouds' metadata addresses. tests/offline_ray/ takes that call out, and only the loopback exists here.
-test-ray: .venv/ready-dev
-	PYTHONPATH=$(CURDIR)/tests/offline_ray/startup unshare --map-root-user --net \
+test-ray: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
+	PYTHONPATH=$(CURDIR)/tests/offline_ray/startup:$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) unshare --map-root-user --net \
 		sh -c 'ip link set lo up && $(BIN)/pytest -m ray tests/$(AREA); status=$$?; test $$status = 5 || exit $$status'
 
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.
@@ -115,4 +125,4 @@ bench: .venv/ready
 	touch $@
 
 clean:
-	rm -rf .venv .venv-newest .venv-oldest .venv-triton .venv-deepspeed build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-newest .venv-oldest .venv-recipes .venv-triton .venv-deepspeed build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

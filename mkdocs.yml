@@ -34,6 +34,7 @@ nav:
       - docs/gpus.md
       - Shard a large model: docs/sharding.md
       - DeepSpeed: docs/deepspeed.md
+      - Online RL: docs/rl.md
       - docs/strategies.md
       - docs/compare.md
   - Run:

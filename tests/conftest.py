@@ -98,6 +98,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if is_refused and torch.__version__ < "2.13":
         report.outcome = "skipped"
         report.longrepr = (str(item.path), item.location[1] or 0, "disttrain shards only by torch 2.13 or newer")
+    elif report.failed and "a model that FSDP2 shards needs torch" in report.longreprtext and torch.__version__ < "2.9":
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), item.location[1] or 0, "FSDP2 needs torch 2.9 or newer")
     return report
 
 

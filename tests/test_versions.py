@@ -1,14 +1,23 @@
 """The versions that messages call tested are those that the tests run and the manual names."""
 
 import re
+import sys
+import tomllib
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 import torch
+from packaging.requirements import Requirement
 from packaging.version import Version
+from torch.distributed.fsdp import FSDPModule
 
-from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
+from disttrain.core.errors import UserError
+from disttrain.core.library_versions import NEWEST_TORCH, OLDEST_TORCH, refuse_an_older
+from disttrain.core.locks import file_lock
+from disttrain.hub.private.keys import identity_of
 from disttrain.routes.deepspeed import support
+from disttrain.routes.fsdp2 import check_fsdp
 from tests import newest
 from tests.floors import floors
 
@@ -33,7 +42,7 @@ def test_the_oldest_torch_is_the_floor_and_the_manual_names_all_tested_versions(
 
 
 def test_the_torch_that_runs_the_tests_is_among_the_tested():
-    assert is_tested(torch.__version__), "once all other tests pass, raise NEWEST_TORCH in core/torch_versions.py"
+    assert is_tested(torch.__version__), "once all other tests pass, raise NEWEST_TORCH in core/library_versions.py"
 
 
 def test_the_manual_names_the_tested_versions_of_deepspeed():
@@ -63,3 +72,36 @@ def test_a_package_that_holds_torch_back_is_named():
     assert [each.partition(":")[0] for each in newest.causes(Version("2.16"), "", requirements)] == [
         "vision 1 requires torch==2.14.1"
     ]
+
+
+PINS_OF_RECIPES = {
+    "torch": "2.6.0", "tokenizers": "0.21.1", "numpy": "1.26.4",  # open-r1
+    "cryptography": "46.0.3", "cyclopts": "4.5.0", "filelock": "3.20.3", "rich": "13.9.4",   # open-instruct
+    "pydantic": "2.12.3", "fsspec": "2025.3.0",  # LLaMA-Factory
+}  # fmt: skip
+
+
+def test_installing_replaces_no_package_of_a_recipe():
+    needed = [Requirement(each) for each in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]]
+    assert {clause.operator for each in needed for clause in each.specifier} == {">="}
+    assert not [each for each in needed if each.name in PINS_OF_RECIPES and PINS_OF_RECIPES[each.name] not in each.specifier]
+
+
+def shard(_):
+    check_fsdp(type("Sharded", (FSDPModule, torch.nn.Module), {"__new__": torch.nn.Module.__new__})())
+
+
+@pytest.mark.parametrize(
+    ("use", "said"),
+    [
+        (shard, "a model that FSDP2 shards needs torch 2.9 or newer, and this Python has 2.6.0: use DDP or"),
+        (file_lock, "needs filelock 3.30 or newer, and this Python has 3.20.3: run .* install 'filelock>=3.30'"),
+        (lambda _: identity_of(None, "run"), "a private run needs cryptography 47 or newer"),
+    ],
+)
+def test_a_feature_that_needs_a_newer_library_says_so(monkeypatch, tmp_path, use, said):
+    monkeypatch.setattr(metadata, "version", PINS_OF_RECIPES.get)
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    refuse_an_older.cache_clear()
+    with pytest.raises(UserError, match=said):
+        use(tmp_path / "lock")

@@ -17,8 +17,8 @@ from typing import Any
 
 from disttrain import __version__
 from disttrain.core.errors import UserError, install_hint
+from disttrain.core.library_versions import OLDEST_TORCH
 from disttrain.core.log import write_line
-from disttrain.core.torch_versions import OLDEST_TORCH
 from disttrain.worlds.process.rank_info import RankInfo, others
 from disttrain.worlds.process.shutdown import DONE, FAILED, describe
 

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Generic, NoReturn, TypeVar
 import torch
 
 from disttrain.core.errors import LibraryChanged, ending_with_the_message
-from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
+from disttrain.core.library_versions import NEWEST_TORCH, OLDEST_TORCH
 
 LACKS = (
     "{library} of torch {version} lacks {name}, which disttrain needs. disttrain was tested with torch {oldest} to {newest}: "

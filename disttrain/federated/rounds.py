@@ -16,8 +16,8 @@ inside a block, then block by block. So the result is bitwise identical, whichev
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, astuple, dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, astuple, dataclass, fields, replace
 from itertools import accumulate, pairwise
 from operator import add
 from pathlib import Path
@@ -25,7 +25,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import register_dataclass, tree_map
+from torch.utils._pytree import register_pytree_node, tree_map
 
 from disttrain.compression.base import all_finite
 from disttrain.federated.config import FederatedConfig
@@ -136,8 +136,18 @@ def _sum(part: Part, accepted: Tensor) -> Sum:
     return Sum(total, sum(weights))
 
 
+def _flatten(instance: Any) -> tuple[list[Any], tuple[type, list[str]]]:
+    names = [each.name for each in fields(instance) if getattr(instance, each.name) is not None]
+    return [getattr(instance, name) for name in names], (type(instance), names)
+
+
+def _unflatten(values: Iterable[Any], context: tuple[type, list[str]]) -> Any:
+    kind, names = context
+    return kind(**dict.fromkeys(each.name for each in fields(kind)) | dict(zip(names, values, strict=True)))
+
+
 for each_kind in (Part, Sum, Ledger, Block, BlockResult):
-    register_dataclass(each_kind)  # so that tree_map() finds the tensors in it
+    register_pytree_node(each_kind, _flatten, _unflatten)  # so that tree_map() finds the tensors in it
 
 
 def joined(trees: list[Any]) -> Any:

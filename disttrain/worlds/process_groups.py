@@ -111,9 +111,7 @@ def _connect(members: list[int], timeout: timedelta | None, device: torch.device
         replaced(dist.group.WORLD, "bound_device_id", None),  # or nccl's members would wait in the split for the others
         replaced(distributed_c10d, "_process_group_name", lambda *_, **__: name),
     ):
-        group: ProcessGroup = dist.new_group(
-            members, timeout, BOTH if gpu else "gloo", use_local_synchronization=True, device_id=gpu
-        )
+        group: Any = dist.new_group(members, timeout, BOTH if gpu else "gloo", use_local_synchronization=True, device_id=gpu)
     # new_group returns once this process is connected. If it went on and ended soon, the others could not connect. And nccl
     # needs all members in a group's first message.
     dist.all_reduce(torch.zeros(1, device=CPU), group=group)

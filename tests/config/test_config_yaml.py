@@ -31,6 +31,8 @@ LOOKS_LIKE_SOMETHING_ELSE = [
 ]
 LOOKS_LIKE_SOMETHING_ELSE += ["", " ", "a b", "a: b", "- a", "a #b", "#", "'", "<<", "?", "&a", "*a", "!a", "[a", "a,b"]
 
+NO_CHARACTER = "chr() arg not in range(0x110000)" if sys.version_info >= (3, 13) else "Python int too large to convert to C int"
+
 
 def read(text):
     return read_yaml(text, (), lambda line: Origin("file.yaml", line))
@@ -127,7 +129,7 @@ def test_tags_are_refused_and_never_executed(text):
         ("a: *b", "1: not valid YAML: found undefined alias 'b'"),
         ("a: 1\n---\na: 2", "2: not valid YAML: expected a single document in the stream, but found another document"),
         ("a: \x00", "1: not valid YAML: unacceptable character #x0000: special characters are not allowed"),
-        ('"\\U99999999"', "1: not valid YAML: Python int too large to convert to C int"),
+        ('"\\U99999999"', f"1: not valid YAML: {NO_CHARACTER}"),
         ("%YAML 1.0\n---\n", "1: not valid YAML: version minor part can only be 2 or 1, got (1, 0)"),
     ],
 )  # fmt: skip

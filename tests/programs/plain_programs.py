@@ -56,7 +56,8 @@ if "compiled" in words:
 torch.save(torch.zeros(1), f"{sys.argv[1]}-first.pt")
 torch.manual_seed(1 + rank)
 rows = torch.randn(8 * (200 if "long" in words else 8), 64)
-for step, x in enumerate(torch.utils.data.DataLoader(rows, 8, num_workers=int("loader" in words))):
+loading = {"num_workers": 1, "multiprocessing_context": "fork"} if "loader" in words else {}
+for step, x in enumerate(torch.utils.data.DataLoader(rows, 8, **loading)):
     for half in x.chunk(2) if "two_passes" in words else [x]:
         backward((models[1](models[0](half)) - half).square().mean())
     scaler.step(optimizer), scaler.update(), optimizer.zero_grad()

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.errors import UserError
-from disttrain.core.torch_versions import NEWEST_TORCH, OLDEST_TORCH
+from disttrain.core.library_versions import NEWEST_TORCH, OLDEST_TORCH
 from disttrain.driver.model_state.distributed_checkpoints import GIVEN_THE_PLANNER, PACKAGE
 from disttrain.programs.attaching.startup import sitecustomize
 from disttrain.routes.ddp import inner as inner_ddp

@@ -6,18 +6,18 @@ until the next revocation.
 
 import os
 from dataclasses import dataclass, field
+from typing import Any
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 
+from disttrain.core.library_versions import refuse_an_older
 from disttrain.hub.store.base import Refused
 from disttrain.hub.store.members import OWNER, MemberList, SiteIdentity, SiteMember
 from disttrain.hub.store.secret import Secret, run_of
 from disttrain.hub.store.signing import Signer, context
 
-_HPKE = Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
 
@@ -55,7 +55,7 @@ def sites_keyring(secret: Secret, run: str, members: MemberList) -> Keyring:
     identity = identity_of(secret, run)
     for number, site in members.current.items():
         if site.identity == identity:
-            keys = _HPKE.decrypt(bytes.fromhex(site.keys), _sealing_key(secret), info=context("keys", run, str(number)))
+            keys = _hpke().decrypt(bytes.fromhex(site.keys), _sealing_key(secret), info=context("keys", run, str(number)))
             pair_key, *run_keys = (keys[start : start + _KEY_BYTES] for start in range(0, len(keys), _KEY_BYTES))
             return Keyring(members, number, {number: pair_key}, run_keys)
     raise Refused("this site is not on the run's list of members: ask the owner for a new invitation")
@@ -63,6 +63,7 @@ def sites_keyring(secret: Secret, run: str, members: MemberList) -> Keyring:
 
 def with_keys(secret: Secret, members: MemberList) -> MemberList:
     """Seals each admitted site's keys into the list. Raises ``ValueError`` if a site's public key is unusable."""
+    hpke = _hpke()
     keyring = owners_keyring(secret, members)
 
     def sealed(number: int, site: SiteMember) -> str:
@@ -70,15 +71,23 @@ def with_keys(secret: Secret, members: MemberList) -> MemberList:
             return ""
         public_key = X25519PublicKey.from_public_bytes(bytes.fromhex(site.identity.sealing_key))
         keys = b"".join([keyring.pair_keys[number], *keyring.run_keys])
-        return _HPKE.encrypt(keys, public_key, info=context("keys", secret.run, str(number))).hex()
+        return hpke.encrypt(keys, public_key, info=context("keys", secret.run, str(number))).hex()
 
     sites = {number: site.model_copy(update={"keys": sealed(number, site)}) for number, site in members.sites.items()}
     return members.model_copy(update={"sites": sites})
 
 
 def identity_of(secret: Secret, run: str) -> SiteIdentity:
+    refuse_an_older("cryptography")  # before a site uses up its invitation
     sealing_key = _sealing_key(secret).public_key().public_bytes_raw().hex()
     return SiteIdentity(signing_key=Signer(secret, run).public_key, sealing_key=sealing_key, token_hash=run_of(secret.token))
+
+
+def _hpke() -> Any:
+    refuse_an_older("cryptography")
+    from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
+
+    return Suite(KEM.X25519, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
 
 
 def _sealing_key(secret: Secret) -> X25519PrivateKey:

@@ -120,7 +120,7 @@ def with_retries(base: Any) -> Any:
             for draw in range(1 + self.retries):
                 owners = self.owners(dataset, workers, np.random.default_rng(random.key(seed, random.Stream.PARTITION, draw)))
                 sizes = np.bincount(owners, minlength=workers)
-                if sizes.min() >= self.min_samples:
+                if np.min(sizes) >= self.min_samples:
                     return np.split(np.argsort(owners, kind="stable"), np.cumsum(sizes)[:-1])
             raise UserError(f"partition.name={self.name} leaves workers with less than min_samples={self.min_samples} in all "
                             f"{1 + self.retries} draws: use partition.on_small=repair, or fewer workers")  # fmt: skip

@@ -8,6 +8,7 @@ the inner functions that we use, and the versions and settings that are supporte
 - ZeRO-1 and 2 divide the flat vector of each group of parameters, which `flat_groups.py` describes. `flat_gradients.py` and
   `flat_weights.py` are for them. `flat_sums.py` has a host's sums of their gradients, and `streams.py` orders those kernels
   between a model's streams.
+- `secondary_shards.py` turns off hpZ, whose job the host's copy does.
 - `accumulated.py` notices if a loop changes DeepSpeed's gradients between the passes of a step.
 - `backend.py` reaches the collectives that DeepSpeed still makes itself.
 

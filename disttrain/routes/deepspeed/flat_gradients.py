@@ -23,7 +23,7 @@ from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.flat_groups import FlatGroup
 from disttrain.routes.deepspeed.flat_sums import HostSums
 from disttrain.routes.deepspeed.streams import ModelStreams
-from disttrain.routes.deepspeed.support import library, refuse_lost_passes
+from disttrain.routes.deepspeed.support import average_a_bucket, library, refuse_lost_passes
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.proof import prove_reduce_scatter, refuse_a_difference
 from disttrain.worlds.world import InFlight
@@ -178,7 +178,7 @@ class FlatGradients:
         With ``overlap_comm``, some versions would free a large gradient while their stream for reductions still copies it.
         """
         optimizer = self._engine.optimizer
-        as_it_is = wrapped(optimizer, "gradient_reduction_w_predivide", lambda _, bucket, dtype: _times(bucket, headroom))
+        as_it_is = wrapped(optimizer, "gradient_reduction_w_predivide", lambda _, bucket, *dtype: _times(bucket, headroom))
         with replaced(optimizer, "reduce_scatter", False), replaced(optimizer, "overlap_comm", False), as_it_is:
             yield
 
@@ -248,7 +248,7 @@ class FlatGradients:
         from deepspeed.accelerator import get_accelerator
 
         get_accelerator().synchronize()  # under overlap_comm, DeepSpeed reduces on a stream of its own
-        self._engine.optimizer.average_tensor(bucket, bucket.dtype)
+        average_a_bucket(self._engine.optimizer, bucket)
         get_accelerator().synchronize()
 
 

@@ -113,7 +113,8 @@ class EngineRoute(Route):
         undo.enter_context(wrapped(engine, "destroy", self._destroy))
         if trains(engine):
             Stage3Gradients(engine, exchange, weights.copy_bytes, baseline, undo)
-            return exchange.description(weights.copy_bytes)
+            instead = ". It takes the place of zero_hpz_partition_size" if weights.secondary_shards.were_asked_for else ""
+            return exchange.description(weights.copy_bytes) + instead
         if not exchange.keeps_a_copy:
             return "the weights of a frozen engine travel whole in every gather, because no copy of them is kept"
         size = readable_bytes(weights.copy_bytes)

@@ -21,11 +21,13 @@ from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 
 from disttrain.core.batching import in_batches
+from disttrain.core.older_torch import streams_of
 from disttrain.core.tensors import joined
 from disttrain.core.wrapping import UncopiedHook, replaced, wrapped
 from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.deepspeed.backend import ring_bytes
 from disttrain.routes.deepspeed.gathered_parameters import skip_needless_broadcasts
+from disttrain.routes.deepspeed.secondary_shards import SecondaryShards
 from disttrain.routes.deepspeed.stage3_shards import own_row, shard_bytes, shard_entries, whole_parameters
 from disttrain.routes.deepspeed.support import IN_BFLOAT16, gatherer_of, library, trains
 from disttrain.routes.shard_exchange.exchange import FullShard
@@ -66,13 +68,14 @@ class Stage3Weights:
     def __init__(self, engine: Any, exchange: FullShard, baseline: BaselineTraffic, undo: ExitStack) -> None:
         self._exchange = exchange
         self._baseline = baseline
-        self._streams = torch.get_device_module(engine.device)  # on a CPU, they do nothing
+        self._streams = streams_of(engine.device)
         self._computing = self._streams.current_stream()
         self._gathering = self._streams.Stream()
         self._passes = Passes(engine.module, exchange, cache(self._parts_of))
         parameters = list(engine.module.parameters())
-        self._prove(parameters)
         stepped = {each for group in engine.optimizer.fp16_groups for each in group} if trains(engine) else set()
+        self.secondary_shards = SecondaryShards(engine, stepped, undo)
+        self._prove(parameters)
         self._batches = _batches_of(parameters, stepped) if exchange.keeps_a_copy else []
         self.copy_bytes = exchange.hosts.num_hosts * sum(shard_bytes(each) for batch in self._batches for each in batch)
         exchange.refuse_a_copy_without_room(self.copy_bytes)
@@ -158,7 +161,7 @@ class Stage3Weights:
         if copied:
             with self._streams.stream(self._computing):
                 self._passes.before_gathering(self._parts_with(copied))
-        self._count(ordered)
+        self._count(self.secondary_shards.without(ordered))
         return _Gathering(copied + others, self._start_gathering(copied, others))
 
     def _all_gather(

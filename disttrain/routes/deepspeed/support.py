@@ -2,16 +2,18 @@
 
 from collections.abc import Iterator
 from functools import reduce
+from inspect import signature
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.torch_version import TorchVersion
 
 from disttrain.core.errors import UserError
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.every_step import keeps_a_full_shard
 
-OLDEST = "0.18.4"
+OLDEST = "0.16.8"
 NEWEST = "0.20.4"
 """The versions that the tests run."""
 LOSES_PASSES = "0.17.6"
@@ -31,7 +33,7 @@ SUPPORTED_SETTINGS = {
     "model_persistence_threshold", "module_granularity_threshold", "offload_optimizer", "offload_param", "overlap_comm",
     "override_module_apply", "param_persistence_threshold", "parameter_alignment", "prefetch_bucket_size", "reduce_bucket_size",
     "round_robin_gradients", "stage", "stage3_gather_fp16_weights_on_model_save", "sub_group_size",
-    "use_multi_rank_bucket_allreduce",
+    "use_multi_rank_bucket_allreduce", "zero_hpz_partition_size",
 }  # fmt: skip
 """The fields of ``zero_optimization`` that may differ from their defaults. Each stage supports one more."""
 ALSO_SUPPORTED = {1: "reduce_scatter", 2: "reduce_scatter", 3: "contiguous_gradients"}
@@ -62,8 +64,10 @@ SEAMS_OF_STAGE_3_WEIGHTS = (
     "parameter.all_gather",
     "parameter.all_gather_coalesced",
     "parameter.ds_persist",
+    "parameter.ds_secondary_tensor",
     "parameter.ds_status",
     "parameter.ds_tensor",
+    "parameter.ds_zero_param_process_group",
     "parameter.partition",
 )
 SEAMS_OF_STAGE_3_GRADIENTS = (
@@ -95,6 +99,12 @@ def installed_version() -> TorchVersion:
 
 def is_a_known_version() -> bool:
     return bool(OLDEST <= installed_version() <= NEWEST)
+
+
+def average_a_bucket(optimizer: Any, bucket: Tensor) -> None:
+    """Lets ZeRO-1 or 2 reduce a ``bucket``. Versions with ``torch_autocast`` also take the dtype in which it travels."""
+    takes_a_dtype = len(signature(optimizer.average_tensor).parameters) > 1
+    optimizer.average_tensor(bucket, *([bucket.dtype] if takes_a_dtype else []))
 
 
 def trains(engine: Any) -> bool:
@@ -187,6 +197,8 @@ def _refusals_of_zeros_settings(engine: Any, keeps_a_copy: bool) -> Iterator[tup
             yield f"{name}.device=nvme", "offload to the cpu"
     if zero.stage == 3 and keeps_a_copy and getattr(zero.offload_param, "device", "none") != "none":
         yield "offload_param with a copy of the weights on the GPUs", "remove it, or set strategy.weight_bits=no_copy"
+    if zero.stage == 3 and not keeps_a_copy and zero.zero_hpz_partition_size > 1:  # the run would send more than it does alone
+        yield "zero_hpz_partition_size without a copy of the weights", "remove strategy.weight_bits=no_copy"
 
 
 def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
@@ -199,7 +211,7 @@ def _refusals_of_other_settings(engine: Any) -> Iterator[tuple[str, str]]:
         "gradient_predivide_factor": config.gradient_predivide_factor != 1.0,
         "managed_gradient_accumulation": not getattr(config, "managed_gradient_accumulation", True),
         "prescale_gradients": config.prescale_gradients,
-        "torch_autocast": config.torch_autocast_enabled,
+        "torch_autocast": getattr(config, "torch_autocast_enabled", False),
     }
     yield from ((name, "remove that setting") for name in is_set if is_set[name])
     if "Muon" in type(engine.basic_optimizer).__name__:

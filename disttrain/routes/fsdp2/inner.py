@@ -15,7 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain.core.dtensors import fsdp_modules_of
+from disttrain.core.errors import ending_with_the_message
 from disttrain.core.inner_names import InnerName, View, refuse_a_missing_name
+from disttrain.core.library_versions import refuse_an_older
 from disttrain.core.wrapping import replaced, wrapped
 
 LIBRARY = "FSDP2"
@@ -253,7 +255,11 @@ def _global(module: str, name: str) -> Any:
 def check_fsdp(module: nn.Module) -> None:
     """Raises a UserError if torch lacks any name of this file. A module that FSDP2 has not sharded needs none."""
     fsdp_modules = fsdp_modules_of(module)
-    for path, names in GLOBALS.items() if fsdp_modules else ():
+    if not fsdp_modules:
+        return
+    with ending_with_the_message():
+        refuse_an_older("torch")
+    for path, names in GLOBALS.items():
         for name in names:
             _global(path, name)
     for state in map(_state_of, fsdp_modules):

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.exact import code
+from disttrain.core.older_torch import streams_of
 from disttrain.core.tensors import copy_each_, joined
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.hosts import HostGroups, piece_entries
@@ -222,7 +223,7 @@ class WeightCopy:
     def __init__(self, exchange: FullShard) -> None:
         self._exchange = exchange
         self._hosts = exchange.hosts
-        self._streams = torch.get_device_module(exchange.world.device)  # on a CPU, they do nothing
+        self._streams = streams_of(exchange.world.device)
         self._stream = self._streams.Stream(priority=-1)
         self._readers: dict[Any, None] = {}  # the streams that have read rows
         self._next: dict[CopiedPart, CopiedPart] = {}  # in the last look's order

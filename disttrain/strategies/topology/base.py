@@ -88,7 +88,7 @@ class Mixing(MixingRound):
         sent_by = links.senders[order]
         link_weights = links.weights[order]
         num_senders = np.bincount(receivers, minlength=size)
-        k = int(num_senders.max())
+        k = int(np.max(num_senders))
         first_links = np.cumsum(num_senders) - num_senders  # where each receiver's links begin
         columns = np.arange(len(receivers)) - np.repeat(first_links, num_senders)
         # A worker with fewer than k senders fills its row with itself, at weight 0.
@@ -112,7 +112,7 @@ class Mixing(MixingRound):
     @property
     def degree(self) -> int:
         """The largest number of peers that a worker receives from."""
-        return int(np.bincount(self.links.receivers, minlength=self.size).max())
+        return int(np.max(np.bincount(self.links.receivers, minlength=self.size)))
 
     @property
     def is_symmetric(self) -> bool:
@@ -167,7 +167,7 @@ class Topology:
     @property
     def fan_out(self) -> int:
         """The largest number of peers that a worker sends to in one round."""
-        return max(int(np.bincount(mixing.links.senders, minlength=self.size).max()) for mixing in self._typical)
+        return max(int(np.max(np.bincount(mixing.links.senders, minlength=self.size))) for mixing in self._typical)
 
     @cached_property
     def symmetric(self) -> bool:

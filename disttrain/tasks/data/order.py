@@ -209,7 +209,7 @@ class PartitionedOrder(Order):
         rows, share = workers.numpy(), batch_size // len(self.parts)
         epochs, places = np.divmod(np.arange(step * share, (step + 1) * share), self._sizes[rows, None])  # [L, share] both
         result = np.empty_like(epochs)
-        for later in range(int((epochs[:, -1] - epochs[:, 0]).max()) + 1):
+        for later in range(int(np.max(epochs[:, -1] - epochs[:, 0])) + 1):
             now = np.minimum(epochs[:, 0] + later, epochs[:, -1])
             self._begin_epochs(rows, now)
             here = epochs == now[:, None]

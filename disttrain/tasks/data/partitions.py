@@ -55,7 +55,7 @@ class OwnershipConfig(PartitionConfig):
                             f"{self.min_samples}: use partition.on_small=repair, or fewer workers")  # fmt: skip
         for worker in small:
             while sizes[worker] < self.min_samples:
-                largest_owner = sizes.argmax()  # owns at least the mean, so it never falls below min_samples itself
+                largest_owner = np.argmax(sizes)  # owns at least the mean, so it never falls below min_samples itself
                 owners[generator.choice(np.flatnonzero(owners == largest_owner))] = worker
                 sizes[largest_owner] -= 1
                 sizes[worker] += 1
@@ -141,7 +141,7 @@ class SourceConfig(OwnershipConfig):
         _, source, sizes = np.unique(self.sources(dataset), return_inverse=True, return_counts=True)
         owner_of_source, loads = np.empty(len(sizes), dtype=np.int64), np.zeros(workers, dtype=np.int64)
         for largest in np.argsort(-sizes, kind="stable"):
-            owner_of_source[largest] = worker = loads.argmin()
+            owner_of_source[largest] = worker = int(np.argmin(loads))
             loads[worker] += sizes[largest]
         return owner_of_source[source]
 

@@ -4,6 +4,8 @@ import socket
 
 from torch.distributed import PrefixStore, Store, TCPStore, distributed_c10d  # type: ignore[attr-defined]
 
+from disttrain.core.older_torch import LIBUV_TAKES_A_SOCKET
+
 __all__ = ["PrefixStore", "Store", "TCPStore", "default_store", "serve_store"]
 
 
@@ -22,4 +24,11 @@ def serve_store(one_host: bool) -> TCPStore:
         return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
     port = listener.getsockname()[1]
-    return TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+    return TCPStore(
+        "127.0.0.1",
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        master_listen_fd=listener.detach(),
+        use_libuv=LIBUV_TAKES_A_SOCKET,
+    )

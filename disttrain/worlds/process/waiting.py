@@ -134,7 +134,7 @@ class WaitWatch:
         """Increments this worker's counter, and notes whose counters have changed."""
         with suppress(RuntimeError):  # the store is lost, so this worker's own counter stands still
             if not self._has_own_connection:  # the shared one is busy while torch connects a new group
-                self._store = self._store.clone()  # type: ignore[attr-defined]
+                self._store = self._store.clone()  # type: ignore[assignment]
                 self._has_own_connection = True
             self._store.add(str(self._rank), 1)
             keys = [str(rank) for rank in self._labels]

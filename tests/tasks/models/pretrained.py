@@ -173,6 +173,8 @@ def hub(tmp_path, monkeypatch):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
         monkeypatch.setattr(constants, name.replace("HF_ENDPOINT", "ENDPOINT"), value)
+    monkeypatch.delenv("HF_HUB_ETAG_TIMEOUT", raising=False)  # the client overflows if it is very long
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", constants.DEFAULT_ETAG_TIMEOUT)
     template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
     downloads = pytest.importorskip("huggingface_hub.file_download")  # before 1.0, it keeps a copy of the template
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)

@@ -15,10 +15,20 @@ from disttrain.core.summary import network_lines
 from disttrain.optim import MuonConfig
 from disttrain.routes.deepspeed import support
 from disttrain.routes.shard_exchange import exchange
-from tests.routes.deepspeed.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, engine_of, logged, model_of
+from tests.routes.deepspeed.with_deepspeed.loops import (
+    OFFLOAD,
+    ZeroHabits,
+    ZeroLoop,
+    connect,
+    engine_of,
+    logged,
+    model_of,
+    small_blocks,
+)
 from tests.routes.deepspeed.with_deepspeed.on_cpus import deepspeed
 from tests.routes.full_shard.loops import EXACT, QUANTIZED, Model
 from tests.sockets import bytes_leaving_the_host, bytes_sent_at_the_end
+from tests.worlds.test_host_finding import on_hosts
 
 WIDE = 512
 
@@ -59,6 +69,51 @@ def test_a_step_sends_its_gradients_and_weights_once(workers, stage, passes, has
         assert 2.1 < 8 * ours / 3 / parameters < 3.2
         assert counted == pytest.approx(ours, rel=0.03)
         assert has_a_reference or estimated == pytest.approx(alone, rel=0.03)
+
+
+def with_hpz(world, stage):
+    """Returns the bytes of a step without disttrain and their estimate, the secondary shards, and the two results."""
+    connect(2)
+    habits = ZeroHabits(stage, "fp32", WIDE, passes=2, zero=(("zero_hpz_partition_size", 2),))
+    models = [model_of(habits) for _ in range(2)]
+    for model in models:
+        model.last.bias = None  # hpZ fails on a parameter of one entry
+    with ZeroLoop(None, habits, model=models[0]) as loop:
+        loop.train(2)
+        before = bytes_leaving_the_host(2)
+        loop.step(2)
+        alone, expected = bytes_leaving_the_host(2) - before, loop.masters()
+    with ZeroLoop(EXACT, habits, model=models[1]) as loop:
+        before = loop.train(2).handle.summary()["own_exchange"]["bytes"]
+        loop.step(2)
+        estimated = loop.handle.summary()["own_exchange"]["bytes"] - before
+        loop.evaluate()
+        secondary = sum(getattr(each, "ds_secondary_tensor", None) is not None for each in loop.engine.module.parameters())
+        return alone, estimated, secondary, loop.masters(), expected
+
+
+@pytest.mark.new_processes  # DeepSpeed keeps hpZ's process group, and gives it to all later engines
+@pytest.mark.parametrize("stage", [2, 3])
+def test_the_copy_takes_the_place_of_hpz(workers, stage):
+    alone, estimated, secondary, result, expected = workers(4, with_hpz, stage)[0]
+    torch.testing.assert_close(result, expected)
+    assert secondary == 0
+    assert estimated == pytest.approx(alone, rel=0.1)
+
+
+def on_scattered_hosts(world, stage):
+    connect(2)
+    habits = ZeroHabits(stage, "fp32", 49, passes=2)
+    with ZeroLoop(None, habits) as loop:
+        expected = loop.train(3).masters()
+    with on_hosts("abba"), small_blocks(), logged() as messages, ZeroLoop(EXACT, habits) as loop:
+        torch.testing.assert_close(loop.train(3).masters(), expected)
+    return " ".join(messages)
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_the_ranks_of_a_host_need_not_be_consecutive(workers, stage):
+    assert "4 processes in 2 hosts" in workers(4, on_scattered_hosts, stage)[0]
 
 
 def without_room_for_sums(world):
@@ -196,7 +251,6 @@ REFUSED = {
     "zero_optimization.stage=0": ZeroHabits(0),
     "zero_optimization.contiguous_gradients": ZeroHabits(2, zero=(("contiguous_gradients", False),)),
     "zero_optimization.reduce_scatter": ZeroHabits(3, zero=(("reduce_scatter", False),)),
-    "zero_optimization.zero_hpz_partition_size": ZeroHabits(3, zero=(("zero_hpz_partition_size", 2),)),
     "zero_optimization.zero_quantized_gradients": ZeroHabits(3, zero=(("zero_quantized_gradients", True),)),
     "strategy.weight_bits=no_copy": ZeroHabits(3, zero=(OFFLOAD, ("offload_param", {"device": "cpu"}))),
     "grad_accum_dtype under stage 1": ZeroHabits(1, others=(("data_types", {"grad_accum_dtype": "fp32"}),)),
