@@ -13,6 +13,7 @@ import pytest
 from disttrain.cli import main
 from disttrain.core.errors import UserError
 from disttrain.programs.attaching import checking, setting_names
+from disttrain.programs.attaching.instructions import Instructions
 from disttrain.programs.attaching.layers import AttachedLayers, layers_of
 from disttrain.programs.attaching.setting_names import refuse_misspellings
 from disttrain.programs.attaching.startup import sitecustomize
@@ -213,3 +214,22 @@ def test_a_program_that_keeps_the_search_path_is_not_blamed_and_its_own_sitecust
     Path("go").touch()
     code, output, errors = launched.end(60)
     assert (code, output, "without disttrain" in errors) == (0, "mine\n", False)
+
+
+ENGINE = """
+import sys
+import torch.distributed as dist
+
+def start():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    print("has disttrain:", "disttrain" in sys.modules)
+"""
+
+
+@pytest.mark.parametrize(("package", "is_left_alone"), [("vllm", True), ("trainer", False)])
+def test_the_process_of_an_inference_engine_is_left_alone(tmp_path, package, is_left_alone):
+    (tmp_path / f"{package}.py").write_text(ENGINE)
+    environment = Instructions("attach", str(tmp_path)).environment()
+    command = [sys.executable, "-c", f"import {package}; {package}.start()"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert f"has disttrain: {not is_left_alone}" in done.stdout, done.stderr

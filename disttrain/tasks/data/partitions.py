@@ -142,7 +142,7 @@ class SourceConfig(OwnershipConfig):
         owner_of_source, loads = np.empty(len(sizes), dtype=np.int64), np.zeros(workers, dtype=np.int64)
         for largest in np.argsort(-sizes, kind="stable"):
             owner_of_source[largest] = worker = int(np.argmin(loads))
-            loads[worker] += sizes[largest]
+            loads[worker] += int(sizes[largest])
         return owner_of_source[source]
 
 
