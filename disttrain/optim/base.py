@@ -125,10 +125,15 @@ def find_head(module: nn.Module) -> nn.Module | None:
     return linears[-1] if linears and linears[-1].out_features in vocabularies else None
 
 
+def whole_shape(parameter: nn.Parameter) -> tuple[int, ...]:
+    """Under ZeRO-3, a parameter is empty between its uses."""
+    return tuple(getattr(parameter, "ds_shape", parameter.shape))
+
+
 def _role(owner: nn.Module, leaf: str, parameter: nn.Parameter, is_head: bool) -> Role:
     """Returns the role of ``owner.leaf``, by the rows of the table at the top, in order."""
     kind = type(owner).__name__.lower()
-    axes = parameter.ndim
+    axes = len(whole_shape(parameter))
     is_named_embedding = any(word.startswith("emb") for word in leaf.lower().split("_"))  # pos_emb, embeddings … but not ensemble
     if isinstance(owner, EMBEDDINGS) or (axes >= 2 and ("embed" in kind or is_named_embedding)):
         return "embedding"

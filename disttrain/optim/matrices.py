@@ -94,7 +94,7 @@ def blocks(group: Mapping[str, Any]) -> Iterator[MatrixBlock]:
         _check(name, parameter, group["role"])
         parts = next((parts for pattern, parts in group["split"].items() if fnmatchcase(name, pattern)), 1)
         start = 0
-        for number, rows in enumerate(_rows(name, parameter, parts)):
+        for number, rows in enumerate(rows_of_parts(name, len(parameter), parts)):
             suffix = "" if parts == 1 else f".{number}"
             yield MatrixBlock(parameter, start, start + rows, suffix, flat=group["role"] == "conv")
             start += rows
@@ -117,9 +117,8 @@ def _check(name: str, parameter: Tensor, role: str) -> None:
         raise UserError(f"{shape}, which is empty: leave it out")
 
 
-def _rows(name: str, parameter: Tensor, parts: int | Sequence[int]) -> Sequence[int]:
+def rows_of_parts(name: str, rows: int, parts: int | Sequence[int]) -> Sequence[int]:
     """Returns the number of rows of each part: ``parts`` equal ones, or the given sizes."""
-    rows = len(parameter)
     sizes = [rows // parts] * parts if isinstance(parts, int) else parts
     if sum(sizes) != rows:
         raise UserError(f"{name} has {rows} rows, which split={parts} does not divide: give a number of equal parts, or sizes")

@@ -86,7 +86,7 @@ def test_a_model_that_is_sharded_inside_one_host_keeps_fsdps_collectives_and_the
     ("setting", "word", "message"),
     [
         ("strategy.name=co2", "", "needs a Trainer, or a call of disttrain.attach"),
-        ("optimizer.name=muon", "", "the setting optimizer needs a Trainer"),
+        ("optimizer.name=sgd", "", "set optimizer.name to cosmos, muon or soap"),
         ("strategy.name=quantized", "own_hook", "torch allows only one"),
         ("strategy.name=quantized", "edited", "chooses a strategy of disttrain itself"),
         ("strategy.name=quantized", "fsdp1", "FSDP2"),

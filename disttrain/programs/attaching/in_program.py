@@ -24,7 +24,7 @@ from disttrain.worlds.process.host_finding import is_a_ray_worker
 from disttrain.worlds.process.rendezvous import connect_launched_hosts
 
 ONLY_IN_TRAINERS = (
-    "{} needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
+    "--join needs a Trainer, and this program has a loop of its own: remove it, or call disttrain.attach() in that loop"
 )
 BESIDE_TENSOR_PARALLELISM = (
     "the Trainer uses tensor parallelism, beside which disttrain only compresses what FSDP2 sends: use strategy.name=quantized, "
@@ -71,8 +71,9 @@ class InAttachedProgram(InProgram):
         self._layers = layers_of(instructions.overrides, instructions.joins)
         self._trainers = WeakSet[Any]()
         config = self._layers.strategy if "strategy" in self._layers.model_fields_set else None
+        refusal = ONLY_IN_TRAINERS if instructions.joins else ""
         driver = driver_of_this_worker() if is_a_ray_worker() else None
-        self._averaging = Averaging(config, self._refusal_of_loops(), instructions.leave_a_receipt, driver)
+        self._averaging = Averaging(config, refusal, instructions.leave_a_receipt, self._layers.optimizer, driver)
         super().__init__(self._averaging)
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -81,7 +82,7 @@ class InAttachedProgram(InProgram):
             self._averaging.count_from_now()
 
     def build_engine(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        refuse_what_needs_a_driver(self._instructions.joins, has_an_optimizer=self._layers.optimizer is not None)
+        refuse_what_needs_a_driver(self._instructions.joins, has_an_optimizer=False)
         super().build_engine(original, *args, **kwargs)
 
     def train(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -95,7 +96,7 @@ class InAttachedProgram(InProgram):
             refuse_other_strategies(self._averaging.config)  # before the Trainer begins
             return original(trainer, *args, **kwargs)
         if has_tensor_parallelism(trainer):
-            if not self._averaging.suits_a_loop:
+            if not self._averaging.suits_a_loop or self._layers.optimizer is not None:
                 raise UserError(BESIDE_TENSOR_PARALLELISM)
             return original(trainer, *args, **kwargs)
         self._averaging.leave_to_a_trainer()
@@ -120,8 +121,3 @@ class InAttachedProgram(InProgram):
             to_resume_auto=None if instructions.joins else as_settings_of_auto(instructions.overrides),
         )
         attach_to_trainer(trainer, self._layers.optimizer, request)
-
-    def _refusal_of_loops(self) -> str:
-        if self._instructions.joins:
-            return ONLY_IN_TRAINERS.format("--join")
-        return "" if self._layers.optimizer is None else ONLY_IN_TRAINERS.format("the setting optimizer")

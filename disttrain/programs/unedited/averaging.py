@@ -22,6 +22,7 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger
 from disttrain.driver.stepping import attached_optimizers
+from disttrain.optim import OptimizerConfig
 from disttrain.programs.unedited.outside_training import OutsideTraining
 from disttrain.programs.unedited.presence import refuse_other_tasks
 from disttrain.programs.unedited.watch import Guest, LatestScale
@@ -80,6 +81,7 @@ class Averaging(Guest):
     Args:
         refusal: the reason why no model may get the strategy, if there is one.
         on_telling: is called once this process is sure to tell the user what has become of the strategy.
+        optimizer: gives the matrices another update, unless a Trainer takes it.
         leave_lines: takes the closing lines after every step, if another process prints them.
     """
 
@@ -88,10 +90,11 @@ class Averaging(Guest):
         config: StrategyConfig | None,
         refusal: str,
         on_telling: Callable[[], None],
+        optimizer: OptimizerConfig | None = None,
         leave_lines: Callable[[list[str]], None] | None = None,
     ) -> None:
         self.config = config or QuantizedConfig()
-        self.task = f"strategy.name={self.config.name}"
+        self.task = f"strategy.name={self.config.name}" + (f" optimizer.name={optimizer.name}" if optimizer else "")
         self._is_chosen = config is not None
         self._refusal = refusal
         self._on_telling = on_telling
@@ -102,6 +105,12 @@ class Averaging(Guest):
         self._models = WeakKeyDictionary[nn.Module, BaselineTraffic | None]()  # None: it has made no pass with a route
         self._loss_scale = LatestScale()
         self._undo = ExitStack()  # never closed
+        self._other_steps = self._undo.enter_context(ExitStack())
+        self._other = None
+        if optimizer is not None:
+            from disttrain.programs.unedited.other_optimizer import OtherOptimizer  # other programs do not pay for its imports
+
+            self._other = OtherOptimizer(optimizer, self._setup, self._other_steps)
         self._outside: OutsideTraining | None = None
         self._steps = StepWatch(self._account.traffic, self._before_step, self._account.after_step)
         self._warned_of: set[str] = set()
@@ -147,6 +156,8 @@ class Averaging(Guest):
 
     def _expect(self, model: nn.Module) -> None:
         self._models[model] = None
+        if self._other is not None:
+            self._other.meet(model)
         self._promise_closing_lines()
 
     def _promise_closing_lines(self) -> None:
@@ -209,6 +220,8 @@ class Averaging(Guest):
 
     def serve_engine(self, engine: Any) -> None:
         self._promise_closing_lines()
+        if self._other is not None:
+            self._other.meet_an_engine(engine)
         self._keeps_an_exchange = True  # the route says itself what it does
         self._begin(engine.module, route_for(engine, self._setup))
 
@@ -227,6 +240,8 @@ class Averaging(Guest):
         if self._refusal:
             raise UserError(self._refusal)
         refuse_what_needs_an_optimizer(self.config)
+        if self._other is not None:
+            self._other.check()
 
     def _leave_alone(self, text: str) -> None:
         self._keeps_an_exchange = True
@@ -285,6 +300,7 @@ class Averaging(Guest):
         """Notes that a Trainer has a strategy of its own, and prints its own closing lines."""
         self._keeps_an_exchange = True
         self._has_a_trainer = True
+        self._other_steps.close()
         self._print_at_the_end()
 
     def _close(self) -> None:

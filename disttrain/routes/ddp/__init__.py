@@ -16,6 +16,7 @@ from disttrain.routes.ddp.inner import (
     call_before_every_forward,
     check_ddp,
     ignored_by,
+    is_in_join,
     own_hook_of,
     state_without,
 )
@@ -26,6 +27,7 @@ __all__ = [
     "call_before_every_forward",
     "check_ddp",
     "ignored_by",
+    "is_in_join",
     "own_hook_of",
     "state_without",
 ]

@@ -104,6 +104,11 @@ class InnerDDP(View):
         self._reducer = SimpleNamespace(_rebuild_buckets=lambda: False)
 
 
+def is_in_join(ddp: DistributedDataParallel) -> bool:
+    """Returns whether torch's ``Join`` has been set up for a DDP, so that some workers may have stopped stepping."""
+    return InnerDDP(ddp).is_in_join
+
+
 def check_ddp(model: nn.Module) -> None:
     """Raises a UserError if torch lacks any name of this file. A model that is no DDP needs none."""
     if isinstance(model, DistributedDataParallel):

@@ -128,8 +128,8 @@ def refuse_what_needs_a_driver(joins: bool, has_an_optimizer: bool) -> None:
     if joins:
         raise UserError("a program with DeepSpeed cannot join an elastic run: remove join, or use FSDP2 in place of DeepSpeed")
     if has_an_optimizer:
-        raise UserError("DeepSpeed keeps its own optimizer, so disttrain cannot give it another: remove that optimizer, or use "
-                        "FSDP2 in place of DeepSpeed")  # fmt: skip
+        raise UserError("DeepSpeed keeps its own optimizer, so attach() cannot give it another: remove that optimizer, and "
+                        "start the program by `disttrain attach optimizer.name=cosmos`")  # fmt: skip
 
 
 def refuse_unsupported(engine: Any, keeps_a_copy: bool) -> None:
@@ -169,14 +169,14 @@ def _refusals(engine: Any, keeps_a_copy: bool) -> Iterator[tuple[str, str]]:
     """Yields what is not supported, each with its way out."""
     if engine.zero_optimization_stage() == 0:
         yield "zero_optimization.stage=0", "set the stage to 1, which also needs less memory"
-    yield from _refusals_of_the_layout(engine)
+    yield from refusals_of_the_layout(engine)
     yield from _refusals_of_zeros_settings(engine, keeps_a_copy)
     yield from _refusals_of_other_settings(engine)
     if type(engine.optimizer).__name__ not in OPTIMIZERS:
         yield type(engine.optimizer).__name__, "remove the setting that selects it"
 
 
-def _refusals_of_the_layout(engine: Any) -> Iterator[tuple[str, str]]:
+def refusals_of_the_layout(engine: Any) -> Iterator[tuple[str, str]]:
     for kind in type(engine).__mro__:
         if kind.__module__.startswith("deepspeed.") and kind.__name__ != "DeepSpeedEngine":
             yield kind.__name__, "train without a pipeline and without hybrid_engine"

@@ -105,7 +105,7 @@ def test_lightning_under_torchrun_gets_the_strategy():
     ("setting", "stage", "words"),
     [
         ("strategy.name=diloco", 3, "diloco needs the optimizer's step"),
-        ("optimizer.name=muon", 3, "DeepSpeed keeps its own optimizer"),
+        ("optimizer.name=adamw", 3, "set optimizer.name to cosmos, muon or soap"),
         ("strategy.name=quantized", 0, "set the stage to 1"),
     ],
 )

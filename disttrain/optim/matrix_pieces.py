@@ -1,0 +1,108 @@
+"""Says which entries of a model's matrices a process steps, in any layout, and joins those of a host into blocks of rows.
+
+Under DDP, FSDP2 and ZeRO alike, a process steps one flat range of each matrix, its *piece*. The rows that a host's pieces touch
+are that host's *block*. Under ZeRO a piece may begin inside a row, whose other entries then count as zeros.
+"""
+
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from itertools import accumulate, pairwise
+from math import prod
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain.core.dtensors import shard_of
+from disttrain.core.errors import UserError
+from disttrain.optim.base import Role
+from disttrain.optim.matrices import MatrixOptimizerConfig, rows_of_parts
+from disttrain.worlds.shards import division_of
+
+
+class Piece(NamedTuple):
+    """The ``length`` entries of a flattened matrix from ``start`` on. They lie in the optimizer's ``tensor`` from ``offset``."""
+
+    tensor: Tensor
+    offset: int
+    start: int
+    length: int
+
+    def of(self, like_the_tensor: Tensor) -> Tensor:
+        """Returns these entries of the tensor, its gradient or its state. They are a view if that is contiguous."""
+        return shard_of(like_the_tensor).reshape(-1)[self.offset : self.offset + self.length]
+
+    def within(self, first: int, last: int) -> "Piece":
+        """Returns the piece of the matrix that has only the entries from ``first`` until before ``last``."""
+        start, stop = (min(max(each, first), last) for each in (self.start, self.start + self.length))
+        return Piece(self.tensor, max(0, self.offset + start - self.start), start - first, stop - start)
+
+
+class SteppedMatrix(NamedTuple):
+    columns: int
+    piece: Piece
+
+
+def piece_of(name: str, parameter: Tensor) -> Piece:
+    """Returns the piece of a parameter that is whole, or whose rows FSDP2 has sharded."""
+    cure = f"leave it to AdamW by a pattern in optimizer.roles, as in optimizer.roles='{{\"{name}\": bias}}'"
+    try:
+        division = division_of(parameter)
+    except ValueError:
+        raise UserError(f"{name} is divided by tensor or expert parallelism: train without that, or {cure}") from None
+    if division is not None and division[1].axis != 0:
+        raise UserError(f"{name} is sharded by columns, as by tensor parallelism: shard it by rows, or {cure}")
+    if parameter.is_complex() or not shard_of(parameter).is_contiguous():
+        raise UserError(f"{name} is complex, or not contiguous: {cure}")
+    rows_before = 0 if division is None else sum(division[1].sizes[: division[0].rank])
+    return Piece(parameter, 0, rows_before * prod(parameter.shape[1:]), shard_of(parameter).numel())
+
+
+def matrices_in(
+    name: str, shape: Sequence[int], role: Role, piece: Piece, config: MatrixOptimizerConfig
+) -> Iterator[SteppedMatrix]:
+    """Yields the matrices of a parameter: itself, the parts that ``split`` names, or its stacked experts."""
+    if role == "other":
+        columns, heights = shape[-1], [shape[-2]] * prod(shape[:-2])
+    else:
+        parts = next((parts for pattern, parts in config.split.items() if fnmatchcase(name, pattern)), 1)
+        columns, heights = prod(shape[1:]), list(rows_of_parts(name, shape[0], parts))
+    for first, last in pairwise(accumulate(heights, initial=0)):
+        yield SteppedMatrix(columns, piece.within(first * columns, last * columns))
+
+
+class HostBlock:
+    """The block of a matrix with ``columns``. ``ranges`` has the start and the length of each process's piece."""
+
+    def __init__(self, columns: int, ranges: Sequence[Sequence[int]]) -> None:
+        self.lengths = tuple(length for _, length in ranges)
+        self._offsets = [0] * len(ranges)  # of each piece in the flattened block
+        rows = 0
+        next_row = 0  # the matrix's row after the last one that the block has so far
+        for start, length, process in sorted(
+            (start, length, process) for process, (start, length) in enumerate(ranges) if length
+        ):
+            skipped = max(next_row, start // columns) - rows  # the matrix's earlier rows that the block lacks
+            self._offsets[process] = start - skipped * columns
+            next_row = -(-(start + length) // columns)
+            rows = next_row - skipped
+        self.shape = (rows, columns)
+        in_a_row = zip(self._offsets, accumulate(self.lengths, initial=0), self.lengths, strict=False)
+        is_in_order = all(offset == before for offset, before, length in in_a_row if length)
+        self._is_filled = is_in_order and sum(self.lengths) == rows * columns
+
+    def filled(self, pieces: Tensor) -> Tensor:
+        """Returns blocks ``[k, m, n]``, given the processes' pieces one after another, ``[k, entries]``."""
+        if self._is_filled:
+            return pieces.view(-1, *self.shape)
+        block = pieces.new_zeros(len(pieces), prod(self.shape))
+        for offset, piece in zip(self._offsets, pieces.split(self.lengths, dim=1), strict=True):
+            block[:, offset : offset + piece.shape[1]] = piece
+        return block.view(-1, *self.shape)
+
+    def pieces_of(self, block: Tensor) -> Tensor:
+        """The reverse of :meth:`filled`, for one block."""
+        flat = block.reshape(-1)
+        if self._is_filled:
+            return flat
+        return torch.cat([flat[offset : offset + length] for offset, length in zip(self._offsets, self.lengths, strict=True)])
