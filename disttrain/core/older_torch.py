@@ -29,3 +29,16 @@ def streams_of(device: torch.device) -> Any:
     """Returns the module with a device's streams. A CPU's do nothing, and in older versions they lack events."""
     lacks_events = device.type == "cpu" and not hasattr(torch.cpu.Stream, "record_event")
     return _IDLE_STREAMS if lacks_events else torch.get_device_module(device)
+
+
+def may_round_products(device_type: str) -> bool:
+    """Returns whether the process lets a GPU multiply float32 in TF32, or a CPU in that or in bfloat16."""
+    backends: Any = torch.backends
+    if hasattr(backends, "fp32_precision"):  # once a program has used this switch, the older ones refuse to be read
+        return (backends.cuda if device_type == "cuda" else backends.mkldnn).matmul.fp32_precision in ("tf32", "bf16")
+    return backends.cuda.matmul.allow_tf32 if device_type == "cuda" else torch.get_float32_matmul_precision() != "highest"
+
+
+def with_its_own_connection(store: Any) -> Any:
+    """Older versions cannot clone a store, so it keeps its connection there."""
+    return store.clone() if hasattr(store, "clone") else store

@@ -9,6 +9,8 @@ product while other threads compute. So each factor is split into a part that TF
 import torch
 from torch import Tensor
 
+from disttrain.core.older_torch import may_round_products
+
 FIRST_WITH_TF32 = 8
 """The major compute capability of Ampere."""
 KEPT_BY_TF32 = -(1 << 13)
@@ -41,9 +43,8 @@ def rounds_factors(x: Tensor) -> bool:
     if x.dtype != torch.float32:
         return False
     if x.is_cuda:
-        is_allowed = torch.backends.cuda.matmul.fp32_precision == "tf32"
-        return is_allowed and torch.cuda.get_device_capability(x.device)[0] >= FIRST_WITH_TF32
-    return x.is_cpu and torch.backends.mkldnn.matmul.fp32_precision in ("tf32", "bf16")  # type: ignore[attr-defined]
+        return may_round_products("cuda") and torch.cuda.get_device_capability(x.device)[0] >= FIRST_WITH_TF32
+    return x.is_cpu and may_round_products("cpu")
 
 
 def lengths(x: Tensor) -> Tensor:

@@ -48,11 +48,15 @@ def for_a_programs_adamw(config: OptimizerConfig) -> MatrixOptimizerConfig:
     return config.model_copy(update={"lr_ratio": LR_RATIO}) if takes_our_ratio else config
 
 
+def is_an_adam(optimizer: Optimizer) -> bool:
+    return f"{type(optimizer).__module__}.{type(optimizer).__name__}" in ADAMS
+
+
 def refuse_other_optimizers(optimizer: Optimizer, name: str) -> None:
     """Raises a UserError unless the optimizer makes AdamW's step. Adam does so without weight decay."""
     kind = type(optimizer)
     cure = "use torch's AdamW or DeepSpeed's FusedAdam, or remove optimizer.name"
-    if f"{kind.__module__}.{kind.__name__}" not in ADAMS:
+    if not is_an_adam(optimizer):
         raise UserError(f"{name} works inside AdamW, and the program's optimizer is {kind.__name__}: {cure}")
     for group in optimizer.param_groups:
         is_decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay") or getattr(optimizer, "adam_w_mode", 0)
@@ -110,7 +114,8 @@ class MatrixUpdates:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Torch's checkpoints step at the rate 0 to create AdamW's state, which must not begin ours."""
-        groups = {id(tensor): group for group in optimizer.param_groups if group["lr"] > 0 for tensor in group["params"]}
+        read = [group | {"lr": float(group["lr"])} for group in optimizer.param_groups]  # a rate may be a tensor on a GPU
+        groups = {id(tensor): group for group in read if group["lr"] > 0 for tensor in group["params"]}
         self._groups = {
             number: groups[id(piece.tensor)]
             for number, piece in enumerate(self._pieces)
@@ -146,7 +151,7 @@ class MatrixUpdates:
             directions = self._holders.spread([Cut((sum(each),), 0, each) for each in lengths], owners, directions, like)
         for number, piece, direction in zip(numbers, pieces, directions, strict=True):
             group = self._groups[number]
-            lr = float(group["lr"])
+            lr = group["lr"]
             decayed = self._old.pop(number).to(direction.dtype).mul_(1 - lr * group["weight_decay"])
             piece.of(piece.tensor).copy_(decayed.sub_(direction, alpha=lr))
 

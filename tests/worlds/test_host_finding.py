@@ -44,6 +44,7 @@ def hosts_of(world, names, local_ranks, variables):
         ("aabb", (3, 1, 0, 7), {}, (0, 0, 1, 1)),  # those that see all
         ("abab", (0, 0, 1, 1), TORCHRUN, (0, 1, 0, 1)),  # Slurm's cyclic distribution
         ("aaaa", (0, 1, 0, 1), TORCHRUN, (0, 0, 1, 1)),  # two torchruns
+        ("aabb", (0, 0, 0, 0), TORCHRUN | {"GROUP_RANK": "0"}, (0, 0, 1, 1)),  # --virtual-local-rank
         ("aaaa", (0, 0, 1, 2), {"CROSS_RANK": "0"}, (0, 1, 1, 1)),  # DeepSpeed's launcher
     ],
 )

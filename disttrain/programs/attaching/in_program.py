@@ -99,8 +99,7 @@ class InAttachedProgram(InProgram):
             if not self._averaging.suits_a_loop or self._layers.optimizer is not None:
                 raise UserError(BESIDE_TENSOR_PARALLELISM)
             return original(trainer, *args, **kwargs)
-        self._averaging.leave_to_a_trainer()
-        with self.watch.in_a_trainer():
+        with self._averaging.left_to_a_trainer(), self.watch.in_a_trainer():
             if trainer not in self._trainers:
                 refuse_absent_processes(self._task)
                 self._attach_to(trainer)

@@ -22,8 +22,8 @@ NAMESPACE = "disttrain"
 RAYS_OWN = "_ray_internal"
 """Begins the namespace of the drivers that Ray starts for itself."""
 UNREACHED = (
-    "Ray's actor {actor} on {host} runs without disttrain, so nothing that it trains gets a strategy. Install disttrain there "
-    "as {package}, or put the same `disttrain attach` before that host's `ray start`"
+    "Ray's actor {actor} on {host} runs without disttrain, so nothing that it trains gets a strategy. Install disttrain in that "
+    "actor's environment, and on its host as {package}; or put the same `disttrain attach` before that host's `ray start`"
 )
 UNTIL_RAY_STOPS = (
     "all Ray programs on this host get the strategy until `ray stop`. For the closing lines, put the same command before the "
@@ -117,7 +117,8 @@ def _question() -> Callable[[Any], str | None]:
         import socket
         import sys
 
-        has_arrived = getattr(sys.modules.get("sitecustomize"), "MARK", None) == mark
+        startup: Any = sys.modules.get("sitecustomize")
+        has_arrived = getattr(startup, "MARK", None) == mark and startup._has_disttrain()
         return None if has_arrived else socket.gethostname()
 
     return host_if_unreached

@@ -6,8 +6,8 @@ This file must not have ``from __future__ import annotations``: DDP checks the h
 import atexit
 import os
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.following_defaults import notices_of
 from disttrain.core.log import logger
+from disttrain.core.wrapping import replaced
 from disttrain.driver.stepping import attached_optimizers
 from disttrain.optim import OptimizerConfig
 from disttrain.programs.unedited.outside_training import OutsideTraining
@@ -105,17 +106,17 @@ class Averaging(Guest):
         self._models = WeakKeyDictionary[nn.Module, BaselineTraffic | None]()  # None: it has made no pass with a route
         self._loss_scale = LatestScale()
         self._undo = ExitStack()  # never closed
-        self._other_steps = self._undo.enter_context(ExitStack())
         self._other = None
         if optimizer is not None:
             from disttrain.programs.unedited.other_optimizer import OtherOptimizer  # other programs do not pay for its imports
 
-            self._other = OtherOptimizer(optimizer, self._setup, self._other_steps)
+            self._other = OtherOptimizer(optimizer, self._setup, lambda: self._is_in_a_trainer, self._undo)
         self._outside: OutsideTraining | None = None
         self._steps = StepWatch(self._account.traffic, self._before_step, self._account.after_step)
         self._warned_of: set[str] = set()
         self._has_announced = False
         self._has_a_trainer = False
+        self._is_in_a_trainer = False
         self._keeps_an_exchange = False  # whether the user was told that a model gets no strategy
         self._closing_process: int | None = None  # the one that is yet to print the closing lines
 
@@ -296,12 +297,14 @@ class Averaging(Guest):
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def leave_to_a_trainer(self) -> None:
-        """Notes that a Trainer has a strategy of its own, and prints its own closing lines."""
+    @contextmanager
+    def left_to_a_trainer(self) -> Iterator[None]:
+        """Context in which a Trainer has a strategy and an optimizer of its own. It prints its own closing lines."""
         self._keeps_an_exchange = True
         self._has_a_trainer = True
-        self._other_steps.close()
         self._print_at_the_end()
+        with replaced(self, "_is_in_a_trainer", True):
+            yield
 
     def _close(self) -> None:
         if self._closing_process != os.getpid():  # a data loader's worker has inherited this, or it has run

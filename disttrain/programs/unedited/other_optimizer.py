@@ -5,13 +5,13 @@ share them. `optim/inside_adamw.py` then makes their updates.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from math import prod
 from types import SimpleNamespace
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -24,12 +24,12 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.optim.base import OptimizerConfig, Role, whole_shape
-from disttrain.optim.inside_adamw import MatrixUpdates, for_a_programs_adamw, refuse_other_optimizers
+from disttrain.optim.inside_adamw import MatrixUpdates, for_a_programs_adamw, is_an_adam, refuse_other_optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig
 from disttrain.optim.matrix_pieces import Piece, matrices_in, piece_of
 from disttrain.optim.precision import AUTO, ChosenDtype
 from disttrain.routes.base import RouteSetup
-from disttrain.routes.ddp import is_in_join
+from disttrain.routes.ddp import ignored_by, is_in_join
 from disttrain.routes.deepspeed import engine_in
 from disttrain.routes.deepspeed.stepped_ranges import refuse_other_steps, stepped_ranges
 from disttrain.routes.handshake import connect
@@ -65,8 +65,11 @@ class _Trained(NamedTuple):
 class _Updated:
     """The matrices of one model in one optimizer. ``replicas`` are the processes that must keep equal pieces of them."""
 
-    def __init__(self, updates: MatrixUpdates, parameters: dict[str, Tensor], replicas: TorchWorld | None) -> None:
+    def __init__(
+        self, updates: MatrixUpdates, parameters: dict[str, Tensor], replicas: TorchWorld | None, host: TorchLane | None
+    ) -> None:
         self.updates = updates
+        self._host = host  # whose process group lasts only as long as it does
         self._parameters = parameters
         self._drift = None if replicas is None or replicas.size == 1 else Drift(replicas, parameters)
         self._steps = 0
@@ -83,14 +86,17 @@ class _Updated:
 
 
 class OtherOptimizer:
-    """Watches all optimizers of a process, until ``undo`` is closed. ``setup`` is that of the program's routes."""
+    """Watches all optimizers of a process, until ``undo`` is closed, except while a Trainer has an optimizer of ours."""
 
-    def __init__(self, config: OptimizerConfig, setup: RouteSetup, undo: ExitStack) -> None:
+    def __init__(self, config: OptimizerConfig, setup: RouteSetup, is_in_a_trainer: Callable[[], bool], undo: ExitStack) -> None:
+        self._is_in_a_trainer = is_in_a_trainer
         self._given = config
         self._setup = setup
         self._models = WeakKeyDictionary[nn.Module, None]()  # DDPs, sharded modules and engines, in the order of their coming
         self._updated = WeakKeyDictionary[Optimizer, list[_Updated]]()
         self._trained = WeakKeyDictionary[Optimizer, set[int]]()
+        self._doubted = WeakKeyDictionary[Optimizer, set[int]]()  # of other classes, with the ids of their matrices
+        self._adams = WeakSet[Optimizer]()
         self._steps = WeakKeyDictionary[Optimizer, int]()
         self._has_found = False
         watch_steps(self._before_step, self._after_step, undo)
@@ -113,6 +119,10 @@ class OtherOptimizer:
             self._models[engine] = None
 
     def _before_step(self, optimizer: Optimizer) -> None:
+        if self._is_in_a_trainer():
+            return
+        if is_an_adam(optimizer):
+            self._adams.add(optimizer)
         if any(group.get("lr", 1) for group in optimizer.param_groups):
             with ending_with_the_message():
                 self._follow(optimizer)
@@ -128,10 +138,17 @@ class OtherOptimizer:
             self._updated[optimizer] = list(self._begin(optimizer))
             self._has_found |= bool(self._updated[optimizer])
         steps = self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
-        if steps == STEPS_TO_NOTICE and not self._has_found:
+        is_innermost = is_an_adam(optimizer) or not self._adams  # a container's own rate may not follow a warm-up
+        if steps >= STEPS_TO_NOTICE and is_innermost and not self._has_found:
             raise UserError(NO_MATRICES.format(kind=type(optimizer).__name__, steps=steps, name=self._given.name))
 
     def _after_step(self, optimizer: Optimizer) -> None:
+        if self._is_in_a_trainer():
+            return
+        matrices = self._doubted.pop(optimizer, None)
+        if matrices and matrices.difference(*map(stepped_ids, self._adams)):  # it is no container of AdamWs, as torchtitan has
+            with ending_with_the_message():
+                refuse_other_optimizers(optimizer, self._given.name)
         updated = self._updated.get(optimizer, ())
         have_all_stepped = not any(isinstance(each, DistributedDataParallel) and is_in_join(each) for each in self._models)
         for each in updated:
@@ -146,10 +163,14 @@ class OtherOptimizer:
             by_processes = defaultdict[tuple[Any, Any], list[_Trained]](list)
             for each in trained:
                 if each.piece is not None:
-                    by_processes[_groups_of(model, each.parameter)].append(each)
-            if by_processes:
+                    is_own = each.name in ignored_by(model)  # as each worker's own experts are
+                    by_processes[(None, None) if is_own else _groups_of(model, each.parameter)].append(each)
+            if by_processes and not is_an_adam(optimizer) and type(optimizer).__name__ != "ZeroRedundancyOptimizer":
+                matrices = {id(each.parameter) for each in trained if each.piece is not None}
+                self._doubted.setdefault(optimizer, set()).update(matrices)
+            elif by_processes:
                 refuse_other_optimizers(optimizer, self._given.name)
-                updated = [self._updates_for(matrices, *groups) for groups, matrices in by_processes.items()]
+                updated = [self._updates_for(alike, *groups) for groups, alike in by_processes.items()]
                 self._announce(optimizer, trained, updated)
                 yield from updated
 
@@ -201,7 +222,7 @@ class OtherOptimizer:
             layout = {"the hosts of a replica's processes": sharers.hosts.numbers}
             refuse_differences(replicas, "blocks", layout, "Give all hosts equally many processes")
         parameters: dict[str, Tensor] = {each.name: each.parameter for each in trained}
-        return _Updated(MatrixUpdates(config, matrices, ranges, holders), parameters, replicas)
+        return _Updated(MatrixUpdates(config, matrices, ranges, holders), parameters, replicas, host)
 
     def _lane_of_this_host(self, world: TorchWorld) -> TorchLane | None:
         """A ``strategy.group_size`` says which processes have a fast link, in place of their hosts."""

@@ -8,7 +8,7 @@ import numpy as np
 
 from disttrain.core.disk import sha256_of_file
 from disttrain.tasks.data.base import Tokens, Unit
-from disttrain.tasks.data.tokenizer_files import BYTES, END_OF_TEXT, json_file, load_json_tokenizer, locate, named_end
+from disttrain.tasks.data.tokenizer_files import BYTES, END_OF_TEXT, ids_of, json_file, load_json_tokenizer, locate, named_end
 
 PIECE = 2**20
 """Characters given to a tokenizer at a time: it needs about 150 bytes of memory for each (measured with a byte-level BPE)."""
@@ -71,7 +71,7 @@ class TokenizerEncoder:
 
     def _ids(self, texts: list[str]) -> list[list[int]]:
         try:
-            return [each.ids for each in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)]
+            return ids_of(self._tokenizer, texts, add_special_tokens=False)
         except Exception as error:  # the library raises nothing narrower, as for a word that its vocabulary lacks
             raise ValueError(f"the tokenizer failed: {error}") from error
 

@@ -32,6 +32,7 @@ from disttrain.tasks.data.tokenizer_files import (
     byte_tokenizer,
     digests,
     has_template,
+    ids_of,
     json_file,
     load_json_tokenizer,
     load_pretrained,
@@ -258,7 +259,7 @@ class ExampleEncoder:
         if self._needs_transformers:
             return self._tokenized(texts, add_special_tokens=add_special_tokens)["input_ids"]
         with _tokenizer_failures(texts):
-            return [each.ids for each in self._plain_tokenizer.encode_batch_fast(texts, add_special_tokens=add_special_tokens)]
+            return ids_of(self._plain_tokenizer, texts, add_special_tokens)
 
     def _encode_prompted(self, examples: Sequence[Example]) -> list[list[Scored]]:
         if not examples:

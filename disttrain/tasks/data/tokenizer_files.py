@@ -46,12 +46,24 @@ def load_json_tokenizer(path: Path) -> Any:
     if not path.is_file():
         raise ValueError(f"there is no {path}: load the tokenizer with transformers, whose save_pretrained() writes one")
     try:
-        tokenizer = Tokenizer.from_file(str(path))
+        return _for_whole_texts(Tokenizer.from_file(str(path)))
     except Exception as error:  # the library raises nothing narrower
         raise ValueError(f"{path} is not a tokenizer.json: {error}") from error
-    tokenizer.no_truncation()  # files saved for inference often cut or pad all texts to one length
+
+
+def _for_whole_texts(tokenizer: Any) -> Any:
+    """Files saved for inference often cut or pad all texts to one length. From tokenizers 1.0 on, only a compiled one encodes."""
+    if hasattr(tokenizer, "compile"):
+        tokenizer.truncation = tokenizer.padding = None
+        return tokenizer.compile()
+    tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
+
+
+def ids_of(tokenizer: Any, texts: list[str], add_special_tokens: bool) -> list[list[int]]:
+    encode = getattr(tokenizer, "encode_batch_fast", tokenizer.encode_batch)  # before 1.0, the other also finds offsets
+    return [each.ids for each in encode(texts, add_special_tokens=add_special_tokens)]
 
 
 def load_pretrained(folder: Path) -> Any:
@@ -69,16 +81,25 @@ def load_pretrained(folder: Path) -> Any:
 
 def byte_tokenizer() -> Any:
     """A tokenizer whose ids are the bytes of the text. The zero byte, which separates documents, is its end-of-text token."""
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    return _for_whole_texts(_of_bytes())
 
-    alphabet = pre_tokenizers.ByteLevel.alphabet()  # visible bytes are their own letter, and the others follow from U+0100 on
-    ordered = sorted(range(256), key=lambda byte: chr(byte) not in alphabet)
-    letters = {letter: byte for letter, byte in zip(sorted(alphabet), ordered, strict=True) if byte}
-    end = END_OF_TEXT[0]
-    tokenizer = Tokenizer(models.BPE(letters | {end: 0}, [], unk_token=end))  # the only unknown letter is the zero byte's
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    return tokenizer
+
+def _of_bytes() -> Any:
+    from tokenizers import Tokenizer
+
+    visible = [*range(33, 127), *range(161, 173), *range(174, 256)]  # are their own letter. The others follow from U+0100 on
+    others = [byte for byte in range(256) if byte not in visible]
+    letters = {chr(byte if byte in visible else 256 + others.index(byte)): byte for byte in range(1, 256)}
+    end = END_OF_TEXT[0]  # the only unknown letter is the zero byte's
+    byte_level = {"type": "ByteLevel", "add_prefix_space": True, "trim_offsets": True, "use_regex": True}
+    parts = {
+        "version": "1.0",
+        "added_tokens": [],
+        "pre_tokenizer": byte_level | {"add_prefix_space": False},
+        "decoder": byte_level,
+    }
+    model = {"type": "BPE", "unk_token": end, "vocab": {end: 0} | letters, "merges": []}
+    return Tokenizer.from_str(json.dumps(parts | {"model": model}))
 
 
 def settings_of(place: Path) -> dict[str, Any]:
@@ -160,7 +181,7 @@ def copy_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) ->
 def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> list[int]:
     """Writes the files that ``AutoTokenizer`` loads. Returns a list with the end-of-text token, empty if there is none."""
     if tokenizer == BYTES:
-        byte_tokenizer().save(str(folder / TOKENIZER_FILE))
+        _of_bytes().save(str(folder / TOKENIZER_FILE))
     else:
         copy_tokenizer(tokenizer, folder, revision)
     if not (folder / TOKENIZER_FILE).is_file():

@@ -63,7 +63,9 @@ def ranks_by_the_launcher() -> frozenset[int]:
 def find_hosts(world: TorchWorld, local_rank: int | None, metadata: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Tells the ``world`` its hosts, and returns every worker's ``metadata`` with its ``host``. All workers must call it."""
     local_rank = launchers_local_rank() if local_rank is None or os.environ.get(EMULATED_HOSTS) else local_rank
-    place = {"kernel": "", "network": "", "local_rank": local_rank}
+    place = {"kernel": "", "network": "", "local_rank": local_rank, "agent": None}
+    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" and not os.environ.get(EMULATED_HOSTS):
+        place["agent"] = os.environ.get("GROUP_RANK")
     if sys.platform == "linux":
         place |= {"kernel": Path("/proc/sys/kernel/random/boot_id").read_text(), "network": os.readlink("/proc/self/ns/net")}
     everybody = world.exchange_metadata({"host": socket.gethostname(), **metadata, "place": place})
@@ -74,15 +76,20 @@ def find_hosts(world: TorchWorld, local_rank: int | None, metadata: Mapping[str,
 
 
 def _hosts_of(everybody: Sequence[Mapping[str, Any]]) -> Iterator[Hashable]:
-    """An agent numbers its processes upwards, so a local rank that does not rise begins another agent."""
+    """An agent numbers its processes upwards, so a local rank that does not rise begins another agent.
+
+    Only torchrun's ``--virtual-local-rank`` gives all processes of one agent the local rank 0.
+    """
     agents = Counter[Hashable]()
-    last: dict[Hashable, int] = {}
+    last: dict[Hashable, Mapping[str, Any]] = {}
     for worker in everybody:
         place = worker.get("place", {})  # a worker of another release has none, and is refused afterwards
         machine = (worker["host"], place.get("kernel"), place.get("network"))
-        if (local_rank := place.get("local_rank")) is not None:
-            agents[machine] += local_rank <= last.get(machine, -1)
-            last[machine] = local_rank
+        if place.get("local_rank") is not None:
+            before = last.get(machine)
+            is_virtual = place == before and place["agent"] is not None and place["local_rank"] == 0
+            agents[machine] += before is not None and place["local_rank"] <= before["local_rank"] and not is_virtual
+            last[machine] = place
         yield machine, agents[machine]
 
 

@@ -15,6 +15,7 @@ from weakref import finalize, ref
 import torch.distributed as dist
 
 from disttrain.core.log import logger
+from disttrain.core.older_torch import with_its_own_connection
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.key_value_stores import PrefixStore, default_store
 from disttrain.worlds.traffic import compiling
@@ -134,7 +135,7 @@ class WaitWatch:
         """Increments this worker's counter, and notes whose counters have changed."""
         with suppress(RuntimeError):  # the store is lost, so this worker's own counter stands still
             if not self._has_own_connection:  # the shared one is busy while torch connects a new group
-                self._store = self._store.clone()  # type: ignore[assignment]
+                self._store = with_its_own_connection(self._store)
                 self._has_own_connection = True
             self._store.add(str(self._rank), 1)
             keys = [str(rank) for rank in self._labels]

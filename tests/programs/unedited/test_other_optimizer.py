@@ -1,6 +1,7 @@
 """``optimizer.name`` inside a program's own AdamW: its updates are those of the plain references on each host's rows."""
 
 import copy
+import gc
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
@@ -42,7 +43,7 @@ RULES = {
 @contextmanager
 def other_optimizer(config, *models):
     with ExitStack() as undo, patch("sys.excepthook"):
-        other = OtherOptimizer(config, RouteSetup(QuantizedConfig()), undo)
+        other = OtherOptimizer(config, RouteSetup(QuantizedConfig()), lambda: False, undo)
         for model in models:
             other.meet(model)
         yield other
@@ -235,6 +236,41 @@ def test_it_is_never_silently_adamw(config, build, message):
         [step_on_drawn_gradients(model, optimizer, step) for step in range(3)]
 
 
+class Container(torch.optim.Optimizer):
+    """Steps other optimizers, as torchtitan's does."""
+
+    def __init__(self, inner):
+        super().__init__(inner.param_groups[0]["params"], {"lr": LR})
+        self.inner = inner
+
+    def step(self):
+        self.inner.step()
+
+
+def test_an_adamw_inside_a_container_gets_the_update():
+    models = network(), network()
+    for model, optimizer in zip(models, (adamw(models[0]), Container(adamw(models[1]))), strict=True):
+        with other_optimizer(RULES["muon"][0], model):
+            for step in range(4):
+                step_on_drawn_gradients(model, optimizer, step)
+    torch.testing.assert_close(*map(weights_of, models))
+
+
+def with_two_optimizers(world):
+    models = [fully_shard(network(), mesh=mesh_of(2)) for _ in range(2)]
+    optimizers = [adamw(model) for model in models]
+    with on_hosts("aa"), other_optimizer(RULES["muon"][0], *models):
+        for step in range(2):
+            for model, optimizer in zip(models, optimizers, strict=True):
+                step_on_drawn_gradients(model, optimizer, step)
+                gc.collect()
+    torch.testing.assert_close(*map(weights_of, models))
+
+
+def test_a_policy_and_a_critic_each_get_it(workers):
+    workers(2, with_two_optimizers)
+
+
 def sharded_by_columns(world):
     model = fully_shard(nn.Linear(4, 4, bias=False), mesh=mesh_of(2), shard_placement_fn=lambda _: Shard(1))
     with other_optimizer(MuonConfig(), model), pytest.raises(UserError, match="weight is sharded by columns"):
@@ -246,7 +282,10 @@ def test_other_shardings_are_refused_by_name(workers):
 
 
 def on_unlike_processors(world):
-    model = DistributedDataParallel(network(torch.float32))
+    module = network(torch.float32)
+    module[3].weight.data.add_(world.rank)
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ["3.weight"])
+    model = DistributedDataParallel(module)
     optimizer = adamw(model)
     unlike = patch.object(drift, "_processor_of", lambda _: f"GPU {world.rank}")
     with (
@@ -264,7 +303,7 @@ def on_unlike_processors(world):
 
 def test_replicas_that_have_rounded_differently_are_made_equal(workers):
     (first, said), (second, _) = workers(2, on_unlike_processors)
-    assert all(map(torch.equal, first, second))
+    assert list(map(torch.equal, first, second)) == [number != 5 for number in range(11)], "all but the matrix that DDP ignores"
     assert "as happens on unlike processors" in said
 
 

@@ -184,6 +184,11 @@ def _leave_a_mark() -> None:
 
 def _follow_the_instructions() -> None:
     entries = [each for each in sys.path if each.startswith(MARK)]
+    is_from_ray = bool(entries) and os.environ.get("PYTHONPATH", "").endswith(entries[-1] + os.pathsep)
+    if (
+        is_from_ray and os.getcwd() in sys.path[sys.path.index(entries[-1]) :]
+    ):  # a node without a search path leaves an empty entry
+        sys.path.remove(os.getcwd())
     sys.path[:] = [each for each in sys.path if each not in entries]
     if entries:
         _leave_a_mark()
