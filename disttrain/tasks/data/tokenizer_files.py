@@ -81,12 +81,13 @@ def load_pretrained(folder: Path) -> Any:
 
 def byte_tokenizer() -> Any:
     """A tokenizer whose ids are the bytes of the text. The zero byte, which separates documents, is its end-of-text token."""
-    return _for_whole_texts(_of_bytes())
-
-
-def _of_bytes() -> Any:
     from tokenizers import Tokenizer
 
+    return _for_whole_texts(Tokenizer.from_str(_file_of_bytes()))
+
+
+def _file_of_bytes() -> str:
+    """Returns that tokenizer's ``tokenizer.json``, which every version of the library reads."""
     visible = [*range(33, 127), *range(161, 173), *range(174, 256)]  # are their own letter. The others follow from U+0100 on
     others = [byte for byte in range(256) if byte not in visible]
     letters = {chr(byte if byte in visible else 256 + others.index(byte)): byte for byte in range(1, 256)}
@@ -99,7 +100,7 @@ def _of_bytes() -> Any:
         "decoder": byte_level,
     }
     model = {"type": "BPE", "unk_token": end, "vocab": {end: 0} | letters, "merges": []}
-    return Tokenizer.from_str(json.dumps(parts | {"model": model}))
+    return json.dumps(parts | {"model": model}, indent=2)
 
 
 def settings_of(place: Path) -> dict[str, Any]:
@@ -181,7 +182,7 @@ def copy_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) ->
 def export_tokenizer(tokenizer: str, folder: Path, revision: str | None = None) -> list[int]:
     """Writes the files that ``AutoTokenizer`` loads. Returns a list with the end-of-text token, empty if there is none."""
     if tokenizer == BYTES:
-        _of_bytes().save(str(folder / TOKENIZER_FILE))
+        (folder / TOKENIZER_FILE).write_text(_file_of_bytes())
     else:
         copy_tokenizer(tokenizer, folder, revision)
     if not (folder / TOKENIZER_FILE).is_file():
