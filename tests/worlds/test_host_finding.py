@@ -55,7 +55,7 @@ def test_hosts_are_recognised(workers, names, local_ranks, variables, expected):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's identity")
 def test_containers_of_one_machine_are_taken_for_hosts_and_the_run_says_so_once(workers):
     [note], *others = [notes for _, notes in workers(4, hosts_of, "aaab", (0, 0, 0, 0), {})]
-    assert "takes each container for a host, and has 2 with 3, 1 processes" in note
+    assert "takes each container for a host, and counts 2 for 4 processes" in note
     assert not any(others)
     assert not any(notes for _, notes in workers(4, hosts_of, "aabb", (0, 1, 0, 1), TORCHRUN))
 

@@ -268,7 +268,7 @@ class Averaging(Guest):
 
     def _after_step(self) -> None:
         if self._leave_lines is not None and self._account.has_exchanged and speaks_for_its_host():
-            self._leave_lines(self._account.closing_lines())
+            self._leave_lines([*self._account.closing_lines(), *(self._outside.lines() if self._outside else ())])
 
     def _warn_if_idle(self, optimizer: Optimizer) -> None:
         cause = self._cause_of_idleness(optimizer)

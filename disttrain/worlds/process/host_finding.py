@@ -20,11 +20,11 @@ from disttrain.worlds.torch_world import TorchWorld
 
 SEVERAL_CONTAINERS = (
     "note: the launcher does not say which processes share a host, and some run in different containers of one machine. "
-    "disttrain takes each container for a host, and has {hosts}. If a fast link joins them, set strategy.group_size to a "
+    "disttrain takes each container for a host, and counts {hosts}. If a fast link joins them, set strategy.group_size to a "
     "machine's processes"
 )
 ONLY_NAMES = (
-    "note: the launcher does not say which processes share a host, so disttrain goes by their hosts' names, and has {hosts}. If "
+    "note: the launcher does not say which processes share a host, so disttrain goes by their hosts' names, and counts {hosts}. If "
     "that is wrong, set strategy.group_size to a machine's processes"
 )
 
@@ -94,7 +94,7 @@ def _hosts_of(everybody: Sequence[Mapping[str, Any]]) -> Iterator[Hashable]:
 
 
 def _say_what_is_assumed(kernels: Sequence[str], sizes: Sequence[int]) -> None:
-    hosts = f"{len(sizes)} with {', '.join(map(str, sizes))} processes"
+    hosts = f"{len(sizes)} for {sum(sizes)} processes"
     if not all(kernels):
         logger.info(ONLY_NAMES.format(hosts=hosts))
     elif len(set(kernels)) < len(sizes):
