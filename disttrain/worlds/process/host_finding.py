@@ -24,8 +24,8 @@ SEVERAL_CONTAINERS = (
     "machine's processes"
 )
 ONLY_NAMES = (
-    "note: the launcher does not say which processes share a host, so disttrain goes by their hosts' names, and counts {hosts}. If "
-    "that is wrong, set strategy.group_size to a machine's processes"
+    "note: the launcher does not say which processes share a host, so disttrain goes by their hosts' names, and counts {hosts}. "
+    "If that is wrong, set strategy.group_size to a machine's processes"
 )
 
 
