@@ -18,7 +18,7 @@ def small_installation():
 def run(python, folder, absent=()):
     """Returns the first worker's report. The workers cannot import the modules in ``absent``."""
     variables = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    workers = [subprocess.Popen([*python, __file__, str(rank), *absent], cwd=folder, env=variables) for rank in (0, 1)]
+    workers = [subprocess.Popen([*python, "-P", __file__, str(rank), *absent], cwd=folder, env=variables) for rank in (0, 1)]
     try:
         assert [worker.wait(timeout=200) for worker in workers] == [0, 0]
     finally:

@@ -22,7 +22,7 @@ REST = "the rest"
 ORDER_OF_FOLDERS = {
     "training": ["federated", "script", REST, "checkpoint"],
     "training.federated": ["federating", "consortium", "simulated", "clients", REST],
-    "programs": ["attaching", "unedited", "trainers", REST],
+    "programs": ["profiling", "attaching", "unedited", "trainers", REST],
     "elastic_runs": ["sites", "driver", "worlds", REST],
     "hub": ["averaging", REST],
     "driver": [REST, "balance"],

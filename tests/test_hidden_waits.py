@@ -11,7 +11,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).parents[1] / "disttrain"
 IN_EVERY_STEP = (
     "driver/balance", "compression", "tasks/models", "tasks/objectives", "optim", "strategies", "training/worker",
-    "training/builtin_loop", "training/script", "hub/averaging",
+    "training/builtin_loop", "training/script", "hub/averaging", "routes/shard_exchange",
 )  # fmt: skip
 WAITING = {"item", "tolist", "cpu", "numpy", "nonzero", "unique", "masked_select", "synchronize"}
 ALLOWED = {
@@ -20,6 +20,10 @@ ALLOWED = {
     "hub/averaging/coordinator_mean.py numpy": 2,  # in a coordinator, on its CPU
     "compression/base.py numpy": 2,  # only for tensors on a CPU
     "compression/contract.py item": 1,  # of a tensor on the CPU, when a run starts
+    "compression/checks/inputs.py tolist": 1,  # in a test of a compressor
+    "compression/checks/properties.py tolist": 1,  # likewise
+    "compression/checks/properties.py numpy": 1,  # likewise
+    "routes/shard_exchange/proof.py tolist": 1,  # when a run starts
     "compression/feedback/estimates.py tolist": 1,  # of a tensor on the CPU
     "compression/feedback/states.py cpu": 1,  # once, after a checkpoint in another layout
     "compression/means/moving_states.py cpu": 1,  # likewise
@@ -40,8 +44,10 @@ ALLOWED = {
     "strategies/auto/estimates.py unique": 1,  # of a tensor on the host
     "strategies/auto/experience.py tolist": 2,  # of tensors on the host
     "strategies/auto/measuring.py tolist": 2,  # of a tensor on the host, and in a probe of the link
-    "strategies/full_shard/weights.py cpu": 1,  # once in a pass: the sizes of the weights' messages
-    "strategies/full_shard/weights.py tolist": 2,  # of tensors on the host
+    "routes/shard_exchange/weights.py cpu": 1,  # once in a pass: the sizes of the weights' messages
+    "routes/shard_exchange/weights.py tolist": 2,  # of tensors on the host
+    "routes/shard_exchange/hosts.py tolist": 1,  # of a tensor on the host
+    "routes/shard_exchange/exchange.py tolist": 1,  # likewise
     "strategies/local_updates/engine.py cpu": 1,  # for an evaluation or a checkpoint, if the anchor has another dtype
     "strategies/thin_link/overshoot.py tolist": 1,  # of a sample, when a mean lands
     "strategies/local_updates/timetable.py tolist": 1,  # of a tensor on the host

@@ -31,7 +31,7 @@ from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
 from disttrain.core.wrapping import replaced, untraced
 from disttrain.driver.balance.balancer import Balancer
-from disttrain.driver.divergence import Divergence
+from disttrain.driver.divergence import MOST_NON_FINITE, warn_of_non_finite_gradients
 from disttrain.driver.model_state.buffer_rounds import BufferRounds, OwnBuffers
 from disttrain.driver.model_state.buffers import RunningStatistics
 from disttrain.driver.model_state.weights import ModelWeights
@@ -58,7 +58,7 @@ class PassesMissing(UserError):
     """``optimizer.step()`` was called before the last backward pass of the step. ``Run.accumulate()`` catches this."""
 
 
-class Stepping(Divergence):
+class Stepping:
     """Runs a strategy's part of each step of the optimizer that :meth:`register_optimizer` is given.
 
     All methods run in the loop's thread, most of them inside ``optimizer.step()``. ``wrapper`` is torch's DDP around the module,
@@ -498,6 +498,41 @@ class Stepping(Divergence):
         self._lent_rates.close()
         self._end_step()
         self._check_for_divergence()
+
+    def _count_step(self, is_finite: bool) -> None:
+        """Records whether a step's gradients were finite. An overflow that a GradScaler explains is no fault."""
+        strategy = self.strategy
+        is_fault = not (is_finite or self.scaling.explains_overflows or self.scaling.shares_overflows)
+        strategy.context.validity.count_step(is_finite, is_fault)  # it keeps the number of faults in a row
+        if self._statistics.norms:
+            self._statistics.after_step(is_finite, memory=self._steps_to_roll_back)
+        is_first_fault = is_fault and strategy.context.validity.faults == 1
+        if is_first_fault and strategy.lockstep and self._checks_own_gradients:
+            warn_of_non_finite_gradients(strategy, self.counts.steps)
+
+    @property
+    def _steps_to_roll_back(self) -> int:
+        """The steps by which :meth:`reset_optimizer_state` rolls BatchNorm's statistics back; 0 outside elastic runs."""
+        return 0
+
+    @property
+    def _checks_own_gradients(self) -> bool:
+        """Whether the gradients that are checked for NaN are this worker's or its group's, and not the mean of all."""
+        return not self.strategy.replicated
+
+    def _check_for_divergence(self) -> None:
+        skips = self.counts.consecutive_skips
+        if skips >= MOST_NON_FINITE and not self.scaling.explains_overflows and not self.awaits_recovery():
+            reason = f"the gradients have not been finite for {skips} steps, up to step {self.counts.steps}"
+            self.strategy.world.give_up(reason)
+            raise RuntimeError(f"diverged: {reason}")
+
+    def awaits_recovery(self) -> bool:
+        """Returns whether to go on despite non-finite gradients, because a guard will put this site back on the common model.
+
+        Only an elastic run has guards.
+        """
+        return False
 
     def own_clipping_factor(self) -> Tensor | float:
         """Returns the factor that would have clipped this worker's own gradients. It does not wait for a GPU."""

@@ -20,7 +20,7 @@ from disttrain.optim.matrices import MatrixOptimizerConfig, rows_of_parts
 from disttrain.worlds.shards import division_of
 
 
-class Piece(NamedTuple):
+class MatrixPiece(NamedTuple):
     """The ``length`` entries of a flattened matrix from ``start`` on. They lie in the optimizer's ``tensor`` from ``offset``."""
 
     tensor: Tensor
@@ -32,18 +32,18 @@ class Piece(NamedTuple):
         """Returns these entries of the tensor, its gradient or its state. They are a view if that is contiguous."""
         return shard_of(like_the_tensor).reshape(-1)[self.offset : self.offset + self.length]
 
-    def within(self, first: int, last: int) -> "Piece":
+    def within(self, first: int, last: int) -> "MatrixPiece":
         """Returns the piece of the matrix that has only the entries from ``first`` until before ``last``."""
         start, stop = (min(max(each, first), last) for each in (self.start, self.start + self.length))
-        return Piece(self.tensor, max(0, self.offset + start - self.start), start - first, stop - start)
+        return MatrixPiece(self.tensor, max(0, self.offset + start - self.start), start - first, stop - start)
 
 
 class SteppedMatrix(NamedTuple):
     columns: int
-    piece: Piece
+    piece: MatrixPiece
 
 
-def piece_of(name: str, parameter: Tensor) -> Piece:
+def piece_of(name: str, parameter: Tensor) -> MatrixPiece:
     """Returns the piece of a parameter that is whole, or whose rows FSDP2 has sharded."""
     cure = f"leave it to AdamW by a pattern in optimizer.roles, as in optimizer.roles='{{\"{name}\": bias}}'"
     try:
@@ -55,11 +55,11 @@ def piece_of(name: str, parameter: Tensor) -> Piece:
     if parameter.is_complex() or not shard_of(parameter).is_contiguous():
         raise UserError(f"{name} is complex, or not contiguous: {cure}")
     rows_before = 0 if division is None else sum(division[1].sizes[: division[0].rank])
-    return Piece(parameter, 0, rows_before * prod(parameter.shape[1:]), shard_of(parameter).numel())
+    return MatrixPiece(parameter, 0, rows_before * prod(parameter.shape[1:]), shard_of(parameter).numel())
 
 
 def matrices_in(
-    name: str, shape: Sequence[int], role: Role, piece: Piece, config: MatrixOptimizerConfig
+    name: str, shape: Sequence[int], role: Role, piece: MatrixPiece, config: MatrixOptimizerConfig
 ) -> Iterator[SteppedMatrix]:
     """Yields the matrices of a parameter: itself, the parts that ``split`` names, or its stacked experts."""
     if role == "other":

@@ -26,7 +26,7 @@ from disttrain.core.hashes import checksum, has_inner_tensors, sha256_of
 from disttrain.core.log import logger
 from disttrain.core.memory_formats import is_permuted
 from disttrain.worlds.by_value import DTYPES, equal_up_to_rounding, is_frozen, sample_of
-from disttrain.worlds.process.host_finding import speaks_for_its_host
+from disttrain.worlds.consoles import speaks_for_its_host
 from disttrain.worlds.shards import overwrite
 from disttrain.worlds.weighing import rank_ordered_mean
 from disttrain.worlds.world import MixingRound, World

@@ -203,7 +203,7 @@ def put_back_and_saved():
     exchange = attached(module, optimizer, "local")
     first = exchange.weights.copy()
     train(exchange.model, optimizer, range(2), loss)
-    exchange.weights.put_back(first, exchange.take)
+    exchange.weights.put_back(first, exchange.overwrite_weights)
     with exchange.weights.saving():
         assert save(module.state_dict()) == save(Quadratic().state_dict())
     return strides_of(exchange.detach())

@@ -230,7 +230,7 @@ def files_of_a_step():
 
 def test_a_steady_step_runs_few_files_and_a_driver_has_few_classes(results):
     for files in results(files_of_a_step):
-        assert any(file.endswith("in_place.py") for file in files), "the lane's thread is traced too"
+        assert any(file.endswith("strategies/compressed.py") for file in files), "the lane's thread is traced too"
         assert len(files) <= 45, " ".join(file.rpartition("disttrain/")[2] for file in files)
     for driver in (Attachment, *Attachment.__subclasses__(), *ElasticAttachment.__subclasses__()):
         assert len(driver.__mro__[:-1]) <= 3

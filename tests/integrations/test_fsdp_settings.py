@@ -208,7 +208,7 @@ def test_hooks_that_expect_the_mean_are_refused_by_name_and_work_under_ddp(worke
 def a_factor():
     begin = GradientJobs.__init__
     return patch.object(
-        GradientJobs, "__init__", lambda jobs, strategy, lane, factor, *rest: begin(jobs, strategy, lane, factor / 2, *rest)
+        GradientJobs, "__init__", lambda jobs, strategy, lane, factor, *a, **b: begin(jobs, strategy, lane, factor / 2, *a, **b)
     )
 
 

@@ -113,7 +113,7 @@ def test_a_mistake_that_only_workers_find_is_told_once_with_exit_code_2(tmp_path
     arguments = [write_config(tmp_path), f"run.directory={tmp_path / 'run'}", "data.sequence_length=4096"]
     code, output, error = finished([*RAY, *arguments], timeout=300)
     assert code == 2, error
-    assert (output + error).count("the validation data: 2774 tokens") == 1
+    assert (output + error).count("tokens, but data.sequence_length=4096 needs 4097") == 1
     assert not (tmp_path / "run").exists()
 
 

@@ -177,7 +177,7 @@ def test_a_url_is_refused_as_the_runs_folder(tmp_path, monkeypatch, capsys, prog
         pytest.param(("launch.interface=wan7",), "launch.interface=wan7 does not exist", marks=pytest.mark.slow),
         pytest.param(("launch.backend=nccl",), "needs a GPU", marks=pytest.mark.slow),
         pytest.param(("launch.device=cuda",), "launch.device=cuda", marks=pytest.mark.slow),
-        (("data.sequence_length=4096",), "the validation data: 2774 tokens"),
+        (("data.sequence_length=4096",), "tokens, but data.sequence_length=4096 needs 4097"),
     ],
 )
 def test_mistakes_that_only_workers_find_do_too(disttrain, config, tmp_path, arguments, words):

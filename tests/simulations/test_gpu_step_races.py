@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 import disttrain.driver
+import disttrain.routes
 from disttrain.routes.base import Route
 from simulations.benchmarks.gpu_step import PLAIN_DDP, TORCH, Case, Shapes, sanitize, tables
 from simulations.benchmarks.gpu_step.__main__ import main
@@ -199,22 +200,24 @@ ROUTES = {
     "a full shard with accumulation": (replace(FULL, strategy="econtrol", hosts=4, **ACCUMULATING), "FullShardRoute"),
     "a full shard without a driver": (replace(FULL, without_driver=True, kernels=True, **ACCUMULATING), "FullShardRoute"),
     "a full shard without a copy": (replace(FULL, gpus=1, settings={"weight_bits": "no_copy"}), "FullShardRoute"),
-    "the relay in the step": (SHARDED, "_RelayedRoute"),
-    "the relay with the delay": (replace(SHARDED, **DELAYED), "DelayedRoute _RelayedRoute"),
+    "the relay in the step": (SHARDED, "_RelayedRoute ReplicasApart"),
+    "the relay with the delay": (replace(SHARDED, **DELAYED), "DelayedRoute _RelayedRoute ReplicasApart"),
     "the delay": (replace(WHOLE, **DELAYED), "DelayedRoute StepRoute"),
     "the delay with a scaler": (replace(WHOLE, **DELAYED, **SCALED), "DelayedRoute StepRoute"),
-    "the delay of shards": (replace(SHARDED, **DELAYED, **ACCUMULATING), "DelayedRoute ShardsInTheStep"),
+    "the delay of shards": (replace(SHARDED, **DELAYED, **ACCUMULATING), "DelayedRoute _ShardsInTheStep ReplicasApart"),
     "auto in four bits": (replace(WHOLE, **auto("1Gbit")), "ChosenRoute DDPRoute"),
     "auto with the delay": (replace(WHOLE, **auto("200Mbit"), **KNOWN_LOOP), "ChosenRoute DDPRoute DelayedRoute StepRoute"),
     "auto in rounds": (replace(WHOLE, **auto("10Mbit")), "ChosenRoute DDPRoute"),
-    "auto with shards": (replace(SHARDED, **auto("1Gbit")), "ChosenRoute Route HybridRoute"),
+    "auto with shards": (replace(SHARDED, **auto("1Gbit")), "ChosenRoute ReplicasApart HybridRoute"),
     "rounds": (replace(WHOLE, **ROUNDS), "Route"),
     "rounds of groups with a scaler": (replace(WHOLE, **GROUPS_IN_ROUNDS, **SCALED), "DDPRoute"),
     "rounds of gossip": (replace(WHOLE, strategy="gossip", settings={"period": 2}), "DDPRoute"),
     "rounds in the host's memory": (replace(WHOLE, model=VERY_SMALL, **OFFLOADED), "Route"),
-    "rounds of shards": (replace(SHARDED, **GROUPS_IN_ROUNDS), "Route"),
+    "rounds of shards": (replace(SHARDED, **GROUPS_IN_ROUNDS), "ReplicasApart"),
 }
 """Each case, and the classes of the routes that it builds."""
+WITHOUT_A_CASE = {"StrategyRoute", "CountedCollectives", "_OnOneHost", "EngineRoute"}
+"""A base class, two that replace no collective, and the one that tests/routes/deepspeed/with_deepspeed/test_on_gpus.py checks."""
 
 
 @pytest.mark.parametrize("name", ROUTES)
@@ -229,12 +232,15 @@ def test_a_route_has_no_race(name, tmp_path):
 
 
 def test_every_route_of_the_product_has_a_case():
-    for module in pkgutil.walk_packages(disttrain.driver.__path__, "disttrain.driver."):
-        import_module(module.name)
+    for package in (disttrain.driver, disttrain.routes):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            import_module(module.name)
     routes = [Route]
     for route in routes:
         routes += [each for each in route.__subclasses__() if each.__module__.startswith("disttrain.")]
-    assert {route.__name__ for route in routes} == {name for _, classes in ROUTES.values() for name in classes.split()}
+    assert {route.__name__ for route in routes} - WITHOUT_A_CASE == {
+        name for _, classes in ROUTES.values() for name in classes.split()
+    }
 
 
 @pytest.mark.parametrize("case", [Case(strategy=TORCH), Case(strategy=PLAIN_DDP), Case(strategy=TORCH, sharded=True)])

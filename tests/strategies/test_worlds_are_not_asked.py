@@ -8,7 +8,7 @@ import pytest
 import disttrain.strategies
 
 FOLDER = Path(disttrain.strategies.__file__).parent
-OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py", "co2_rounds.py")
+OF_LATE_ROUNDS = ("auto/", "thin_link/late_rounds.py", "co2/long_rounds.py")
 SHARDING = {"sharded", "is_sharded", "is_joined", "is_leader", "ShardedWorld", "ShardedPart", "ShardGroup"}
 
 

@@ -20,7 +20,7 @@ from disttrain.core.errors import UserError
 from disttrain.training.worker.handshake import meet, shared_settings
 from disttrain.worlds.process import waiting
 from disttrain.worlds.process.key_value_stores import default_store
-from disttrain.worlds.process.network import Route
+from disttrain.worlds.process.network import NetworkRoute
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import Rendezvous, _meetings, connect_hosts, own_address
 from disttrain.worlds.process.sharding import divide
@@ -251,9 +251,9 @@ def test_a_host_with_another_release_is_named_on_both_hosts(workers, theirs, nam
 
 def test_the_first_host_takes_the_address_at_which_it_was_reached_or_else_its_route_back(monkeypatch):
     monkeypatch.setattr("disttrain.worlds.process.rendezvous.interface_of", {"198.18.1.2": "eth0"}.get)
-    monkeypatch.setattr("disttrain.worlds.process.rendezvous.route_to", lambda target: Route("10.0.0.5", target))
-    own = Route("127.0.0.1", "127.0.1.1")
-    direct, through_a_cloud = Route("198.18.2.2", "198.18.1.2"), Route("198.18.2.2", "203.0.113.7")
+    monkeypatch.setattr("disttrain.worlds.process.rendezvous.route_to", lambda target: NetworkRoute("10.0.0.5", target))
+    own = NetworkRoute("127.0.0.1", "127.0.1.1")
+    direct, through_a_cloud = NetworkRoute("198.18.2.2", "198.18.1.2"), NetworkRoute("198.18.2.2", "203.0.113.7")
     assert own_address(own, [own, direct], one_host=False) == "198.18.1.2"
     assert own_address(own, [own, through_a_cloud], one_host=False) == "10.0.0.5"
     assert own_address(direct, [own, direct], one_host=False) == "198.18.2.2"

@@ -1,33 +1,20 @@
 """Which processes count as one host under the variables of different launchers, and what such hosts send."""
 
-import os
-import socket
 import sys
-from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.log import logger
 from disttrain.worlds.process.introduction import introduce
-from tests.routes.full_shard.loops import EXACT, INPUTS, QUANTIZED, Habits, Loop, Model, small_messages
+from tests.routes.full_shard.loops import EXACT, INPUTS, QUANTIZED, Habits, Loop, Model, on_hosts, small_messages
 from tests.sockets import bytes_leaving_the_host
 
 TORCHRUN = {"LOCAL_WORLD_SIZE": "2"}
 VERL = {"LOCAL_WORLD_SIZE": "1", "RAY_RAYLET_PID": "1"}
-
-
-@contextmanager
-def on_hosts(names, **variables):
-    """Context in which each rank's host has its letter of ``names``, and the launcher has set only these ``variables``."""
-    kept = {name: value for name, value in os.environ.items() if name != "LOCAL_WORLD_SIZE"}
-    name = names[dist.get_rank()]
-    with patch.dict(os.environ, kept | variables, clear=True), patch.object(socket, "gethostname", lambda: name):
-        yield
 
 
 def hosts_of(world, names, local_ranks, variables):

@@ -20,7 +20,7 @@ from disttrain.programs.unedited.presence import (
 )
 from disttrain.programs.unedited.watch import Guest, ModelWatch
 from disttrain.routes.deepspeed.support import refuse_other_strategies, refuse_what_needs_a_driver
-from disttrain.worlds.process.host_finding import is_a_ray_worker
+from disttrain.worlds.consoles import is_a_ray_worker
 from disttrain.worlds.process.rendezvous import connect_launched_hosts
 
 ONLY_IN_TRAINERS = (

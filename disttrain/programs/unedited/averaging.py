@@ -38,7 +38,7 @@ from disttrain.routes.hybrid.route import has_a_plain_hybrid_mesh, start_replica
 from disttrain.routes.optimizer_steps import StepWatch
 from disttrain.routes.refusals import needs_no_optimizer, refuse_what_needs_an_optimizer
 from disttrain.strategies import DDPConfig, QuantizedConfig, StrategyConfig
-from disttrain.worlds.process.host_finding import speaks_for_its_host
+from disttrain.worlds.consoles import speaks_for_its_host
 
 STEPS_TO_NOTICE = 5
 """An optimizer's step before which its gradients must have passed the strategy. Programs also step to set an optimizer up."""

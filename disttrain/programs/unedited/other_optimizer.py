@@ -26,7 +26,7 @@ from disttrain.core.log import logger
 from disttrain.optim.base import OptimizerConfig, Role, whole_shape
 from disttrain.optim.inside_adamw import MatrixUpdates, for_a_programs_adamw, is_an_adam, refuse_other_optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig
-from disttrain.optim.matrix_pieces import Piece, matrices_in, piece_of
+from disttrain.optim.matrix_pieces import MatrixPiece, matrices_in, piece_of
 from disttrain.optim.precision import AUTO, ChosenDtype
 from disttrain.routes.base import RouteSetup
 from disttrain.routes.ddp import ignored_by, is_in_join
@@ -34,9 +34,9 @@ from disttrain.routes.deepspeed import engine_in
 from disttrain.routes.deepspeed.stepped_ranges import refuse_other_steps, stepped_ranges
 from disttrain.routes.handshake import connect
 from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
+from disttrain.worlds.consoles import speaks_for_its_host
 from disttrain.worlds.drift import Drift
 from disttrain.worlds.process.differences import refuse_differences
-from disttrain.worlds.process.host_finding import speaks_for_its_host
 from disttrain.worlds.shards import ShardHolders, division_of
 from disttrain.worlds.torch_world import TorchLane, TorchWorld
 
@@ -53,13 +53,13 @@ WORKS = (
 )
 
 
-class _Trained(NamedTuple):
+class _SteppedParameter(NamedTuple):
     """A parameter of a model. Its ``piece`` is None if it keeps AdamW's update."""
 
     name: str
     role: Role
     parameter: nn.Parameter
-    piece: Piece | None
+    piece: MatrixPiece | None
 
 
 class _Updated:
@@ -160,7 +160,7 @@ class OtherOptimizer:
         inner = {part for model in self._models for part in model.modules() if part is not model}
         for model in [each for each in self._models if each not in inner]:
             trained = list(self._trained_in(model, optimizer))
-            by_processes = defaultdict[tuple[Any, Any], list[_Trained]](list)
+            by_processes = defaultdict[tuple[Any, Any], list[_SteppedParameter]](list)
             for each in trained:
                 if each.piece is not None:
                     is_own = each.name in ignored_by(model)  # as each worker's own experts are
@@ -174,14 +174,14 @@ class OtherOptimizer:
                 self._announce(optimizer, trained, updated)
                 yield from updated
 
-    def _trained_in(self, model: Any, optimizer: Optimizer) -> Iterator[_Trained]:
+    def _trained_in(self, model: Any, optimizer: Optimizer) -> Iterator[_SteppedParameter]:
         """Yields those of a model's parameters that the ``optimizer`` steps."""
         is_an_engine = engine_in(model) is not None
         if not is_an_engine:
             reshard(model)  # after a pass without gradients, FSDP2 shows other tensors than the optimizer has
-        pieces: dict[Tensor, Piece] = {}
+        pieces: dict[Tensor, MatrixPiece] = {}
         if is_an_engine and model.basic_optimizer is optimizer:
-            pieces = {parameter: Piece(*place) for parameter, *place in stepped_ranges(model)}
+            pieces = {parameter: MatrixPiece(*place) for parameter, *place in stepped_ranges(model)}
         stepped = set(map(id, pieces)) if is_an_engine else stepped_ids(optimizer)
         if stepped.isdisjoint(map(id, model.parameters())):
             return
@@ -194,9 +194,9 @@ class OtherOptimizer:
             for name, parameter in (each for each in group["params"] if id(each[1]) in stepped):
                 is_a_matrix = group["role"] in config.matrix_roles and len(whole_shape(parameter)) > 1
                 piece = (pieces.get(parameter) or piece_of(name, parameter)) if is_a_matrix else None
-                yield _Trained(name, group["role"], parameter, piece)
+                yield _SteppedParameter(name, group["role"], parameter, piece)
 
-    def _updates_for(self, trained: Sequence[_Trained], sharing: Any, replicating: Any) -> _Updated:
+    def _updates_for(self, trained: Sequence[_SteppedParameter], sharing: Any, replicating: Any) -> _Updated:
         """All processes of both groups must call it."""
         config = self._config
         matrices = [
@@ -234,7 +234,7 @@ class OtherOptimizer:
         lanes = [world.lane(f"matrices inside {ranks[0]}", ranks, in_step=True) for ranks in members if len(ranks) > 1]
         return next((lane for lane in lanes if isinstance(lane, TorchLane)), None)
 
-    def _announce(self, optimizer: Optimizer, trained: Sequence[_Trained], updated: Sequence[_Updated]) -> None:
+    def _announce(self, optimizer: Optimizer, trained: Sequence[_SteppedParameter], updated: Sequence[_Updated]) -> None:
         entries = [Counter[Role](), Counter[Role]()]
         for each in trained:
             entries[each.piece is None][each.role] += prod(whole_shape(each.parameter))

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Self
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
@@ -99,7 +98,7 @@ class Run(Session):
             super().__init__(config, info, stop_request)
         self.rank, self.world_size, self.is_main = self.world.rank, self.world.size, self.world.leads
         if config.shards_in_groups:  # a script counts each member of a group as a worker
-            self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
+            self.rank, self.world_size = info.rank, info.world_size
         self.directory = self.folder.path
         self.precision = Precision("fp32")  # whatever the GPU: the script decides on autocast
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch.distributed as dist
 
 from disttrain.core.log import logger
+from disttrain.worlds.consoles import is_a_ray_worker
 from disttrain.worlds.process.rank_info import EMULATED_HOSTS
 from disttrain.worlds.torch_world import TorchWorld
 
@@ -29,11 +30,6 @@ ONLY_NAMES = (
 )
 
 
-def is_a_ray_worker() -> bool:
-    """Ray sets this variable. Its actors mostly have the local rank 0, because each sees one GPU."""
-    return "RAY_RAYLET_PID" in os.environ
-
-
 def launchers_local_rank() -> int | None:
     """Returns this process's number among those that one agent of its launcher has started; None if no agent has said so."""
     if os.environ.get(EMULATED_HOSTS):
@@ -41,13 +37,6 @@ def launchers_local_rank() -> int | None:
     given = os.environ.get("LOCAL_RANK", "")
     has_an_agent = "LOCAL_WORLD_SIZE" in os.environ or "CROSS_RANK" in os.environ  # torchrun's, or DeepSpeed's
     return int(given) if given.isdecimal() and has_an_agent and not is_a_ray_worker() else None
-
-
-def speaks_for_its_host() -> bool:
-    """Returns whether this process prints. Each host may have a console of its own, but Ray's actors share their driver's."""
-    if is_a_ray_worker() and dist.is_initialized():
-        return dist.get_rank() == 0
-    return os.environ.get("LOCAL_RANK", "0") == "0"
 
 
 def ranks_by_the_launcher() -> frozenset[int]:

@@ -21,7 +21,7 @@ ANY_PORT = 9
 """Looking up a route needs a port, but its number does not matter."""
 
 
-class Route(NamedTuple):
+class NetworkRoute(NamedTuple):
     """The address of this host from which packets go to a ``target`` address."""
 
     source: str
@@ -32,12 +32,12 @@ class Route(NamedTuple):
         return self.source == self.target or is_loopback(self.source)
 
 
-def route_to(host: str) -> Route | None:
+def route_to(host: str) -> NetworkRoute | None:
     """Asks the kernel for the route to a name or an address; None if there is none. IPv4 is preferred, as gloo prefers it."""
     for target in sorted(_resolved(host), key=family_of):
         with suppress(OSError), socket.socket(family_of(target), socket.SOCK_DGRAM) as unused:
             unused.connect((target, ANY_PORT))  # a datagram socket only looks up the route
-            return Route(unused.getsockname()[0], target)
+            return NetworkRoute(unused.getsockname()[0], target)
     return None
 
 

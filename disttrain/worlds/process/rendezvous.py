@@ -29,7 +29,7 @@ from disttrain.worlds.process.key_value_stores import PrefixStore, Store, TCPSto
 from disttrain.worlds.process.network import (
     GLOO,
     NCCL,
-    Route,
+    NetworkRoute,
     exactly,
     interface_of,
     let_gloo_use,
@@ -167,7 +167,7 @@ def connect_hosts(rendezvous: Rendezvous) -> None:
     own = route_to(first_host) if first_host else None
     everybody = rendezvous.gather({"host": socket.gethostname(), "route": own, "release": disttrain.__version__})
     _refuse_other_releases(rendezvous, everybody)
-    routes = [Route(*worker["route"]) for worker in everybody if worker["route"]]
+    routes = [NetworkRoute(*worker["route"]) for worker in everybody if worker["route"]]
     one_host = len({worker["host"] for worker in everybody}) == 1
     address = own_address(own, routes, one_host)
     of_nccl = None if GLOO in os.environ else nccls_other_interface(address)  # before let_gloo_use() sets that variable
@@ -206,7 +206,7 @@ def _follow_nccl(rendezvous: Rendezvous, interface: str | None) -> None:
         logger.warning(f"{NCCL} selects {interface}, but gloo uses the route to the first host, because {fault}")
 
 
-def own_address(own: Route | None, routes: Sequence[Route], one_host: bool) -> str | None:
+def own_address(own: NetworkRoute | None, routes: Sequence[NetworkRoute], one_host: bool) -> str | None:
     """Returns this host's address towards the others, from its ``own`` route to the first host and all ``routes``, or None.
 
     The first host learns nothing from its own route, because its name may resolve to the loopback or to a bridge. It takes the

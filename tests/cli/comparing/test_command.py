@@ -197,7 +197,7 @@ def test_a_mistake_is_one_message_before_any_training_and_leaves_nothing(compare
 
 def test_a_model_that_is_too_large_gets_a_way_out_before_it_is_built(compared):
     Path("large.yaml").write_text(
-        "model: {name: plm, preset: 1.8b}\ndata: {name: python_source, max_bytes: 400kB, validation_ratio: 0.2}"
+        "model: {name: plm, preset: 1.8b}\ndata: {name: python_source, max_bytes: 400kB, validation_ratio: 0.5}"
     )
     result = compared("--workers", "4096", "training.batch_size=4096", config="large.yaml")
     assert result.code == 2

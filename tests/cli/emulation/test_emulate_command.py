@@ -151,7 +151,7 @@ def test_a_mistake_that_workers_find_leaves_nothing(tmp_path):
     emulation = Emulation(tmp_path, "data.sequence_length=4096")
     code, _, error = emulation.end()
     assert code == 2
-    assert "the validation data: 2774 tokens" in error
+    assert "tokens, but data.sequence_length=4096 needs 4097" in error
     assert not (tmp_path / "run").exists()
     emulation.assert_nothing_left()
 

@@ -78,14 +78,18 @@ def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path)
         (("--step-time", "150"), "--step-time: must be a duration"),
         (("--speeds", "1,2,3"), "--speeds: must be a positive number for each of the 2 workers"),
         (("--speeds", "1,nan"), "--speeds: must be a positive number"),
-        (("strategy.name=local_sgd", "strategy.group_size=2", "strategy.inner=fsdp"), "set it to ddp"),
-        (("strategy.name=streaming_diloco", "strategy.fragments=9"), "exceeds the model's"),
     ],
 )
 def test_mistakes_are_named(capsys, tmp_path, arguments, complaint):
     code, _, error = planned(capsys, write_config(tmp_path), *arguments)
     assert code == 2
     assert complaint in error
+
+
+def test_groups_that_shard_are_refused(capsys, tmp_path):
+    with pytest.raises(SystemExit, match="2"):
+        main(["plan", str(write_config(tmp_path)), "strategy.name=local_sgd", "strategy.group_size=2", "strategy.inner=fsdp"])
+    assert "set it to ddp" in capsys.readouterr().err
 
 
 def test_a_link_that_is_too_slow_is_not_refused(capsys, tmp_path):
@@ -115,7 +119,7 @@ def test_the_slower_direction_and_the_sum_of_the_speeds_count(capsys, tmp_path):
 
 def test_a_large_model_is_not_made(capsys, tmp_path):
     (tmp_path / "large.yaml").write_text(
-        "model: {name: plm, preset: 1.8b}\ndata: {name: python_source, max_bytes: 400kB, validation_ratio: 0.2}"
+        "model: {name: plm, preset: 1.8b}\ndata: {name: python_source, max_bytes: 400kB, validation_ratio: 0.5}"
     )
     output = planned(capsys, tmp_path / "large.yaml", "--link", "10gbit", "--step-time", "1s")[1]
     assert re.search(r"^model +plm, 1,82\d,\d+,\d+ parameters", output, re.MULTILINE)

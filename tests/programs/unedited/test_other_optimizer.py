@@ -2,7 +2,6 @@
 
 import copy
 import gc
-from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -18,35 +17,13 @@ from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.optim import COSMOSConfig, MuonConfig, SGDConfig, SOAPConfig, inside_adamw
 from disttrain.optim.matrix_pieces import HostBlock
-from disttrain.programs.unedited.other_optimizer import OtherOptimizer
-from disttrain.routes.base import RouteSetup
-from disttrain.strategies import QuantizedConfig
 from disttrain.worlds import drift
 from disttrain.worlds.shards import placed_like
 from tests.optim.sharded_modules import mesh_of
 from tests.programs.unedited.attached import under_attach
-from tests.reference.cosmos import ReferenceCosmos
-from tests.reference.muon import ReferenceMuon
+from tests.programs.unedited.other_optimizers import BETA, DECAY, LR, RULES, other_optimizer
 from tests.reference.soap import ReferenceSOAP
-from tests.worlds.test_host_finding import on_hosts
-
-LR, DECAY, BETA = 0.01, 0.05, 0.9
-RULES = {
-    "cosmos": (
-        COSMOSConfig(rank=3, ns_dtype="float64"),
-        lambda weight: ReferenceCosmos(weight, lr=LR, lr_ratio=0.4, betas=(BETA, 0.95), rank=3, weight_decay=DECAY),
-    ),
-    "muon": (MuonConfig(ns_dtype="float64"), lambda weight: ReferenceMuon(weight, lr=LR, momentum=BETA, weight_decay=DECAY)),
-}
-
-
-@contextmanager
-def other_optimizer(config, *models):
-    with ExitStack() as undo, patch("sys.excepthook"):
-        other = OtherOptimizer(config, RouteSetup(QuantizedConfig()), lambda: False, undo)
-        for model in models:
-            other.meet(model)
-        yield other
+from tests.routes.full_shard.loops import on_hosts
 
 
 def network(dtype=torch.float64):

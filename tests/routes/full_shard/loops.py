@@ -1,6 +1,7 @@
 """A small model that FSDP2 shards over all hosts, and a loop with the habits that real ones have."""
 
 import os
+import socket
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
@@ -32,6 +33,15 @@ INPUTS = 40
 
 def on_hosts_of(size):
     os.environ |= {"LOCAL_RANK": str(dist.get_rank() % size), "LOCAL_WORLD_SIZE": str(size)}
+
+
+@contextmanager
+def on_hosts(names, **variables):
+    """Context in which each rank's host has its letter of ``names``, and the launcher has set only these ``variables``."""
+    kept = {name: value for name, value in os.environ.items() if name != "LOCAL_WORLD_SIZE"}
+    name = names[dist.get_rank()]
+    with patch.dict(os.environ, kept | variables, clear=True), patch.object(socket, "gethostname", lambda: name):
+        yield
 
 
 @contextmanager

@@ -155,7 +155,7 @@ def test_a_pretrained_model_without_a_tokenizer_is_not_given_bytes(base, tmp_pat
     for name in ("config.json", "model.safetensors"):
         (tmp_path / name).write_bytes((base / name).read_bytes())
     config = write_config(tmp_path, {"path": str(tmp_path)})
-    source = "data={name: python_source, max_bytes: 400kB, validation_ratio: 0.2"
+    source = "data={name: python_source, max_bytes: 400kB, validation_ratio: 0.5"
     with pytest.raises(UserError, match="has no tokenizer, and was not pretrained on bytes"):
         load_config(config, [source + "}"]).config.build_corpus()
     assert load_config(config, [source + ", tokenizer: bytes}"]).config.build_corpus().unit == "byte"

@@ -31,7 +31,7 @@ def nobody_waits_for_a_gather():
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (len(name) > 7)) for name in CASES])
 def test_the_streams_have_no_race(name):
     check = sanitize(CASES[name], small_blocks)
-    assert any(place.startswith("zero/") for place in check.places)
+    assert any(place.startswith("routes/deepspeed/") for place in check.places)
     assert not check.races
 
 

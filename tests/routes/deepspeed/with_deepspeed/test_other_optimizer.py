@@ -5,7 +5,7 @@ import torch
 
 from disttrain.core.errors import UserError
 from disttrain.optim import COSMOSConfig
-from tests.programs.unedited.test_other_optimizer import BETA, DECAY, LR, RULES, other_optimizer
+from tests.programs.unedited.other_optimizers import BETA, DECAY, LR, RULES, other_optimizer
 from tests.routes.deepspeed.with_deepspeed.loops import OFFLOAD, ZeroHabits, ZeroLoop, connect, engine_of
 from tests.routes.deepspeed.with_deepspeed.on_cpus import deepspeed
 from tests.routes.full_shard.loops import EXACT

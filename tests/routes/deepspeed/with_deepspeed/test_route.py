@@ -26,9 +26,8 @@ from tests.routes.deepspeed.with_deepspeed.loops import (
     small_blocks,
 )
 from tests.routes.deepspeed.with_deepspeed.on_cpus import deepspeed
-from tests.routes.full_shard.loops import EXACT, QUANTIZED, Model
+from tests.routes.full_shard.loops import EXACT, QUANTIZED, Model, on_hosts
 from tests.sockets import bytes_leaving_the_host, bytes_sent_at_the_end
-from tests.worlds.test_host_finding import on_hosts
 
 WIDE = 512
 
