@@ -90,6 +90,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(SLOW_TEST_SECONDS))
 
 
+WITHOUT_FSDP2 = ("a model that FSDP2 shards needs torch", "in foreach_all_gather")
+"""disttrain's refusal, and the place where such a torch's own FSDP2 fails on a CPU."""
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Skips a test in which disttrain has refused to shard by an older torch, as under ``make test-oldest``."""
@@ -98,7 +102,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if is_refused and torch.__version__ < "2.13":
         report.outcome = "skipped"
         report.longrepr = (str(item.path), item.location[1] or 0, "disttrain shards only by torch 2.13 or newer")
-    elif report.failed and "a model that FSDP2 shards needs torch" in report.longreprtext and torch.__version__ < "2.9":
+    elif report.failed and torch.__version__ < "2.9" and any(each in report.longreprtext for each in WITHOUT_FSDP2):
         report.outcome = "skipped"
         report.longrepr = (str(item.path), item.location[1] or 0, "FSDP2 needs torch 2.9 or newer")
     return report

@@ -8,6 +8,8 @@ import torch
 
 LIBUV_TAKES_A_SOCKET = torch.__version__ >= "2.9"
 """Whether torch's usual server for a ``TCPStore`` can listen on a socket that it is given."""
+HAS_CHECKPOINT_EXECUTORS = torch.__version__ >= "2.7"
+"""Whether the distributed checkpoint's ``async_save`` hands its work to classes of its own."""
 
 
 class _IdleStream:

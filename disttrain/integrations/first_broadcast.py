@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.log import logger
 from disttrain.core.wrapping import replaced, wrapped
-from disttrain.routes.ddp import check_ddp, ignored_by
+from disttrain.routes.ddp import check_ddp, ignored_by, without_the_first_broadcast
 
 WORTH_SAYING_BYTES = 1_000_000
 """A smaller broadcast gets no warning."""
@@ -56,7 +56,7 @@ class _WithoutInitSync:
 
     def to_kwargs(self) -> dict[str, Any]:
         options: dict[str, Any] = {} if self._handler is None else self._handler.to_kwargs()
-        return options | {"init_sync": False}
+        return options | without_the_first_broadcast()
 
     def register_comm_hook(self, model: DistributedDataParallel) -> None:
         if self._handler is not None:

@@ -6,6 +6,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.errors import UserError
+from disttrain.routes.ddp import without_the_first_broadcast
 from tests.driver.loops import all_equal, attached, begun, flat, loss, results_of, slow_after, small_model, train
 from tests.newer_torch import needs_torch
 
@@ -79,7 +80,7 @@ def with_a_cache_that_grows():
     module.register_buffer("cache", torch.zeros(1), persistent=False)
     module.register_buffer("saved", torch.zeros(1))
     for length in (2, 4):  # the second start finds what the first has left
-        model, optimizer, exchange = begun("thin_link", module, init_sync=False)
+        model, optimizer, exchange = begun("thin_link", module, **without_the_first_broadcast())
         train(model, optimizer, range(4))
         module.cache, module.saved = torch.ones(length + rank), torch.full((1,), float(rank))
         exchange.finish()

@@ -16,15 +16,16 @@ from typing import Any
 
 from disttrain.core.errors import UserError
 from disttrain.core.inner_names import View
+from disttrain.core.older_torch import HAS_CHECKPOINT_EXECUTORS
 from disttrain.core.wrapping import replaced
 
 PACKAGE = "torch.distributed.checkpoint"
-GIVEN_THE_PLANNER = (
-    "state_dict_saver._save_state_dict",
-    # async_save() plans later, when the strategy may have finished, or in another process.
+_EXECUTORS = (
     "_async_thread_executor._ThreadBasedAsyncCheckpointExecutor.execute_save",
     "_async_process_executor._ProcessBasedAsyncCheckpointExecutor.execute_save",
 )
+"""async_save() plans later, when the strategy may have finished, or in another process."""
+GIVEN_THE_PLANNER = ("state_dict_saver._save_state_dict", *(_EXECUTORS if HAS_CHECKPOINT_EXECUTORS else ("async_save",)))
 OTHER_PLANNER = (
     "the workers have different weights until finish(), and a distributed checkpoint by {planner} could mix them: "
     "save after finish(), or use a subclass of torch's DefaultSavePlanner"
@@ -48,7 +49,8 @@ class _Wrapping:
             package = _Package(import_module(PACKAGE))
             for path in GIVEN_THE_PLANNER:
                 owner, _, name = path.rpartition(".")
-                self._undo.enter_context(replaced(package.look_up(owner), name, _with_the_lowest_rank(package.look_up(path))))
+                holder = package.look_up(owner) if owner else package.inner
+                self._undo.enter_context(replaced(holder, name, _with_the_lowest_rank(package.look_up(path))))
         self._users += 1
         try:
             yield

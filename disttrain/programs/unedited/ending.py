@@ -14,6 +14,7 @@ from typing import NoReturn
 import torch.distributed as dist
 
 from disttrain.core.disk import write_atomically
+from disttrain.core.older_torch import with_its_own_connection
 from disttrain.worlds.process.key_value_stores import Store, default_store
 from disttrain.worlds.process.shutdown import DONE, leave
 
@@ -45,7 +46,7 @@ def end_together(file: Path) -> None:
         file.with_name(f"rank-{dist.get_rank()}").touch()
         file.with_name("watcher").touch(exist_ok=False)
         has_left = threading.Event()
-        arguments = (file, default_store().clone(), dist.get_world_size(), has_left)  # type: ignore[attr-defined]
+        arguments = (file, with_its_own_connection(default_store()), dist.get_world_size(), has_left)
         watcher = threading.Thread(target=_pass_the_end_on, args=arguments, daemon=True)
         watcher.start()
         atexit.register(watcher.join, SECONDS_TO_BE_KILLED)  # a thread inside torch would abort the exit

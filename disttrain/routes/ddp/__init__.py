@@ -19,6 +19,7 @@ from disttrain.routes.ddp.inner import (
     is_in_join,
     own_hook_of,
     state_without,
+    without_the_first_broadcast,
 )
 
 __all__ = [
@@ -30,4 +31,5 @@ __all__ = [
     "is_in_join",
     "own_hook_of",
     "state_without",
+    "without_the_first_broadcast",
 ]

@@ -5,8 +5,8 @@ Every entry point calls :func:`check_ddp` before it uses a DDP. The files of thi
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
-from functools import wraps
+from contextlib import AbstractContextManager, ExitStack
+from functools import cache, wraps
 from inspect import signature
 from types import SimpleNamespace
 from typing import Any
@@ -39,6 +39,12 @@ GLOBALS = (
 """The names that we use in torch's modules and classes."""
 
 
+@cache
+def _takes(argument: str) -> bool:
+    """Returns whether this torch's DDP has an argument."""
+    return argument in signature(DistributedDataParallel).parameters
+
+
 def _has_a_reducer(view: "InnerDDP") -> bool:
     """DDP builds none if it delays all parameters. We refuse that option elsewhere."""
     return not view.delayed_parameters
@@ -62,7 +68,7 @@ class InnerDDP(View):
     _join_config = InnerName[Any]("_join_config")
     _broadcast_bytes = InnerName[int]("broadcast_bucket_size")
     _hooks = InnerName[list[tuple[Any, Any]]]("_comm_hooks")
-    _skips_unused = InnerName[bool]("skip_all_reduce_unused_params")
+    _skips_unused = InnerName[bool]("skip_all_reduce_unused_params", when=lambda _: _takes("skip_all_reduce_unused_params"))
     reduces_in_python = InnerName[bool]("_use_python_reducer")
     """Whether hooks of the parameters reduce their gradients, for torch.compile to trace. DDP then has no buckets."""
     _reducer = InnerName[Any]("reducer", when=_has_a_reducer)
@@ -78,7 +84,8 @@ class InnerDDP(View):
 
     @property
     def skips_unused_buckets(self) -> bool:
-        return self._skips_unused and bool(self.inner.find_unused_parameters or self.inner.static_graph)
+        skips = _takes("skip_all_reduce_unused_params") and self._skips_unused
+        return skips and bool(self.inner.find_unused_parameters or self.inner.static_graph)
 
     @property
     def is_finalized_by_the_loop(self) -> bool:
@@ -162,6 +169,28 @@ def without_syncing_buffers() -> dict[str, bool]:
     """Returns the option that turns DDP's broadcast of buffers off. It was renamed in torch 2.13."""
     is_renamed = "forward_sync_buffers" in signature(DistributedDataParallel).parameters
     return {"forward_sync_buffers" if is_renamed else "broadcast_buffers": False}
+
+
+def without_the_first_broadcast() -> dict[str, bool]:
+    """Returns the option with which DDP sends nothing when it is built."""
+    if not _takes("init_sync"):
+        _add_init_sync()
+    return {"init_sync": False}
+
+
+@cache
+def _add_init_sync() -> None:
+    """Gives DDP's class in torch 2.6 the argument of later versions, because a Trainer builds its DDP itself."""
+    initialize = DistributedDataParallel.__init__
+
+    @wraps(initialize)
+    def initialize_as_told(ddp: Any, /, *args: Any, init_sync: bool = True, **kwargs: Any) -> None:
+        with ExitStack() as undo:
+            for name in () if init_sync else ("_verify_param_shape_across_processes", "_sync_module_states"):
+                undo.enter_context(replaced(distributed, name, lambda *_, **__: None))
+            initialize(ddp, *args, **kwargs)
+
+    DistributedDataParallel.__init__ = initialize_as_told  # type: ignore[method-assign,assignment]
 
 
 def call_before_every_forward(call: Callable[[DistributedDataParallel], None]) -> None:

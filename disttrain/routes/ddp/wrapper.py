@@ -19,7 +19,7 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import logger
 from disttrain.core.wrapping import UncopiedHook
 from disttrain.routes.ddp.buffer_broadcast import BufferBroadcast, BufferWatch
-from disttrain.routes.ddp.inner import InnerDDP, check_ddp, own_hook_of, without_syncing_buffers
+from disttrain.routes.ddp.inner import InnerDDP, check_ddp, own_hook_of, without_syncing_buffers, without_the_first_broadcast
 from disttrain.routes.ddp.join import CatchUpHook
 from disttrain.routes.ddp.route import (
     DDPRoute,
@@ -207,7 +207,7 @@ def in_ddp(module: nn.Module, strategy: Strategy, world: TorchWorld) -> Distribu
     options: dict[str, Any] = {
         "device_ids": [device.index] if device.type == "cuda" else None,
         "process_group": world.group,
-        "init_sync": False,  # sync_initial_state() has done it
+        **without_the_first_broadcast(),  # sync_initial_state() has done it
         "gradient_as_bucket_view": True,
         "find_unused_parameters": strategy.context.find_unused_parameters,
         **without_syncing_buffers(),  # the driver turns it on if there are buffers to broadcast

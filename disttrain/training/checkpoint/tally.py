@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from typing import NamedTuple
 
+from disttrain.core.older_torch import with_its_own_connection
 from disttrain.training.checkpoint.store import KeepsWaiting
 from disttrain.worlds.process.key_value_stores import PrefixStore, Store, default_store
 
@@ -32,7 +33,7 @@ class Tally:
         self._rank, self._num_workers = rank, num_workers
         shared = PrefixStore("disttrain/checkpoints", default_store())
         # The shared connection is busy while torch connects a new group. Cloned later, it would wait for a dead launcher.
-        self._store: Store = shared.clone()  # type: ignore[attr-defined]
+        self._store: Store = with_its_own_connection(shared)
         self.label = f"worker {rank} on {socket.gethostname()}"
         self._store.set(f"label of {rank}", self.label)
 

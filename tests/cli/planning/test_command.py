@@ -78,6 +78,7 @@ def test_the_link_of_the_config_counts_unless_another_is_given(capsys, tmp_path)
         (("--step-time", "150"), "--step-time: must be a duration"),
         (("--speeds", "1,2,3"), "--speeds: must be a positive number for each of the 2 workers"),
         (("--speeds", "1,nan"), "--speeds: must be a positive number"),
+        (("strategy.name=streaming_diloco", "strategy.fragments=9"), "exceeds the model's"),
     ],
 )
 def test_mistakes_are_named(capsys, tmp_path, arguments, complaint):

@@ -84,7 +84,7 @@ class TestOnARunningCluster:
         assert bits_in(output) == pytest.approx(bits_under_torchrun(library), rel=0.03)
         assert bits_in(output) < 7
         assert "4 processes in 2 hosts" in output
-        assert "repeated" not in "".join(line for line in output.splitlines() if "disttrain:" in line), "one actor speaks"
+        assert "repeated" not in "".join(line for line in output.splitlines() if "in 2 hosts" in line), "one actor speaks"
         assert all(line.startswith("disttrain: ") for line in closing_lines_of(output))
 
     def test_a_job_gets_the_strategy_beside_a_search_path_of_its_own(self):

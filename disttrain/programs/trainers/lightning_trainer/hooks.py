@@ -34,7 +34,7 @@ from disttrain.programs.trainers.lightning_trainer.validation import LightningVa
 from disttrain.programs.trainers.site_seeds import vary_sample_order
 from disttrain.programs.trainers.worker_files import Saved
 from disttrain.recording.run_folder import RunFolder
-from disttrain.routes.ddp import IGNORED
+from disttrain.routes.ddp import IGNORED, without_the_first_broadcast
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.same_start import sync_initial_state
 
@@ -326,7 +326,7 @@ def attach(trainer: Any, optimizer: None, request: Request) -> Handle:
         raise UserError("this trainer has a strategy already")
     if not dist.is_initialized():
         prepare_gloo()  # for Lightning's own process group, too
-    getattr(trainer.strategy, "_ddp_kwargs", {})["init_sync"] = False
+    getattr(trainer.strategy, "_ddp_kwargs", {}).update(without_the_first_broadcast())
     legacy = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
     exchange = _callback("pytorch_lightning" if legacy else "lightning.pytorch", request)
     exchange._is_one_process = trainer.world_size == 1
