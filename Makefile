@@ -30,7 +30,7 @@ test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 OLDEST_DEEPSPEED := 0.16.8
 NEWEST_DEEPSPEED := 0.20.4
 # Its streams and its way to accumulate have changed between these, and both ends have waits that hide a race.
-MIDDLE_DEEPSPEEDS := 0.18.4 0.18.9 0.19.9
+MIDDLE_DEEPSPEEDS := 0.18.9 0.19.9
 DEEPSPEED ?= $(NEWEST_DEEPSPEED)
 test-deepspeed: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
 	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) $(BIN)/pytest --numprocesses 2 $(OPTIONS) tests/routes/deepspeed/with_deepspeed/test_*.py
@@ -56,11 +56,14 @@ test-newest: .venv-deepspeed/$(NEWEST_DEEPSPEED)/ready
 
 # The oldest libraries have no builds for a new Python.
 OLDEST_PYTHON ?= python3.11
-test-oldest: test-recipe-floors
+# open-instruct and LLaMA-Factory have this DeepSpeed, which the newest torch cannot import.
+PINNED_DEEPSPEED := 0.18.4
+test-oldest: test-recipe-floors .venv-deepspeed/$(PINNED_DEEPSPEED)/ready
 	test -x .venv-oldest/bin/python || $(OLDEST_PYTHON) -m venv .venv-oldest
 	.venv-oldest/bin/python tests/floors.py > .venv-oldest/floors.txt
 	.venv-oldest/bin/pip install --quiet --constraint .venv-oldest/floors.txt --editable '.[dev]'
 	.venv-oldest/bin/pytest $(IN_PARALLEL)
+	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(PINNED_DEEPSPEED) .venv-oldest/bin/pytest --numprocesses 2 tests/routes/deepspeed/with_deepspeed/test_*.py
 
 # DDP, ZeRO and the optimizers in the oldest environment that a recipe may have. The Trainers are those that open-r1 pins.
 RECIPE_BIN := .venv-recipes/bin
