@@ -81,7 +81,8 @@ class MatrixUpdates:
         ranges: Sequence[Sequence[Sequence[int]]],
         holders: ShardHolders | None,
     ) -> None:
-        self._rule: Any = config.optimizer([nn.Parameter(torch.zeros(1, 1, device="cpu"))])  # only its mathematics is used
+        kind: Any = config.optimizer
+        self._rule = kind([nn.Parameter(torch.zeros(1, 1, device="cpu"))])  # only its mathematics is used
         self._settings = config.of_group(config.name, {})
         self._borrows_momentum = isinstance(self._rule, OrthogonalMomentum)  # SOAP's is rotated
         self._pieces = [matrix.piece for matrix in matrices]
@@ -114,7 +115,9 @@ class MatrixUpdates:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Torch's checkpoints step at the rate 0 to create AdamW's state, which must not begin ours."""
-        read = [group | {"lr": float(group["lr"])} for group in optimizer.param_groups]  # a rate may be a tensor on a GPU
+        read: list[Group] = [
+            group | {"lr": float(group["lr"])} for group in optimizer.param_groups
+        ]  # a rate may be a tensor on a GPU
         groups = {id(tensor): group for group in read if group["lr"] > 0 for tensor in group["params"]}
         self._groups = {
             number: groups[id(piece.tensor)]
@@ -157,7 +160,7 @@ class MatrixUpdates:
 
     def _inputs_of(self, number: int, optimizer: Optimizer) -> Tensor:
         piece = self._pieces[number]
-        tensors = [piece.tensor.grad, *([optimizer.state[piece.tensor]["exp_avg"]] if self._borrows_momentum else [])]
+        tensors: list[Any] = [piece.tensor.grad, *([optimizer.state[piece.tensor]["exp_avg"]] if self._borrows_momentum else [])]
         return torch.stack([piece.of(each) for each in tensors]).to(state_dtype(piece.tensor))
 
     def _directions(self, inputs: Mapping[int, Tensor]) -> Iterator[tuple[int, Tensor]]:

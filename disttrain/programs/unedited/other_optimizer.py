@@ -181,7 +181,7 @@ class OtherOptimizer:
             reshard(model)  # after a pass without gradients, FSDP2 shows other tensors than the optimizer has
         pieces: dict[Tensor, MatrixPiece] = {}
         if is_an_engine and model.basic_optimizer is optimizer:
-            pieces = {parameter: MatrixPiece(*place) for parameter, *place in stepped_ranges(model)}
+            pieces = {each[0]: MatrixPiece(*each[1:]) for each in stepped_ranges(model)}
         stepped = set(map(id, pieces)) if is_an_engine else stepped_ids(optimizer)
         if stepped.isdisjoint(map(id, model.parameters())):
             return
@@ -217,7 +217,9 @@ class OtherOptimizer:
         sharers, replicas = worlds
         host = None if sharers is None else self._lane_of_this_host(sharers)
         ranges = [own] if host is None else [each["ranges"] for each in host.exchange_metadata({"ranges": own})]
-        holders = None if host is None else ShardHolders(DeviceMesh.from_group(host.group, host.device.type), 0)
+        holders = None
+        if host is not None and host.group is not None:
+            holders = ShardHolders(DeviceMesh.from_group(host.group, host.device.type), 0)
         if sharers is not None and replicas is not None:
             layout = {"the hosts of a replica's processes": sharers.hosts.numbers}
             refuse_differences(replicas, "blocks", layout, "Give all hosts equally many processes")
