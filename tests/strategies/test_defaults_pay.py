@@ -26,6 +26,7 @@ def baselines(tmp_path_factory):
     return [outcome(tmp_path_factory.mktemp("ddp") / "run", workers, "ddp") for workers in (1, 2)]
 
 
+@pytest.mark.timeout(600)  # its first case also trains the baselines
 @pytest.mark.parametrize(("name", "least"), [("ef21", 0.7), ("econtrol", 0.7), ("co2", 0.25), ("gossip", 0.25)])
 def test_a_layer_keeps_its_share_of_ddps_gain(tmp_path, baselines, name, least):
     """With one seed, a share is good to about 0.2."""

@@ -14,6 +14,8 @@ from tests.fake_cuda import ROOT
 
 INEXACT = r"\b(?:fma\.\S+|mad\S*\.f32|(?:mul|add)\.f32|\S+\.ftz\S*|v_(?:pk_)?(?:fma|mac|mad)\w*_f(?:32|16))"
 """Multiply-adds, products and sums that ptxas may still fuse because they name no rounding, and flushing of denormals."""
+OF_AN_INTEGER_DIVISION = r"v_fmamk_f32 .*0x[4c]f800000.*"
+"""AMD's GPUs divide integers of 64 bits by way of products with ±2³². The quotient is exact."""
 
 
 @pytest.mark.parametrize("target", assembly.TARGETS)
@@ -31,4 +33,4 @@ def test_the_kernels_compile_once_for_all_sizes_and_addresses(target, tmp_path):
         assert not re.findall(r"[._]f64|__nv_pow|ocml_pow", text)
         if name == "row_column.decode":
             assert re.search(r"mul\.rn\.f32|mul_f32", text)
-            assert not re.findall(INEXACT, text)
+            assert not re.findall(INEXACT, re.sub(OF_AN_INTEGER_DIVISION, "", text))
