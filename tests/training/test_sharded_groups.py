@@ -242,6 +242,7 @@ def extra_memory(folder):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.new_processes  # An earlier run may have told the allocator to keep freed memory.
+@pytest.mark.timed  # Beside other tests, the first process's peak has been higher by half of the module.
 def test_blocks_are_sharded_one_after_another(launched, tmp_path):
     assert (
         max(launched(2, extra_memory, tmp_path)) < 0.8

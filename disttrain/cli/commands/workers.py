@@ -93,7 +93,7 @@ def attach(
     The command is a launcher such as torchrun, a program such as trl or llamafactory-cli, a .py file, or -m MODULE. Before it
     come settings of the sections strategy and optimizer, and variables such as NNODES=2. The default strategy is quantized, or
     auto with --join. A Trainer of transformers, TRL or Lightning takes any strategy. Any other loop takes those that average
-    gradients in every step, and keeps its optimizer. So does a Trainer with DeepSpeed.
+    gradients in every step, and can get cosmos, muon or soap inside its own AdamW. So does a Trainer with DeepSpeed.
 
     The run ends with its bytes beside those of the program's own exchange. The exit code is the command's.
 
