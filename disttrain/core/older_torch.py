@@ -1,4 +1,4 @@
-"""What torch 2.6 to 2.8 do otherwise. The differences in DDP's and FSDP2's inner names are in their routes' `inner.py`."""
+"""Bridges the differences of torch 2.6 to 2.8. Those in DDP's and FSDP2's inner names are in their routes' `inner.py`."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
