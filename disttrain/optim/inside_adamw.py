@@ -23,8 +23,7 @@ from disttrain.optim.base import OptimizerConfig
 from disttrain.optim.matrices import MatrixOptimizerConfig, state_dtype
 from disttrain.optim.matrix_optimizer import Group, State
 from disttrain.optim.matrix_pieces import HostBlock, SteppedMatrix
-from disttrain.optim.muon import OrthogonalMomentum
-from disttrain.worlds.shards import Cut, ShardHolders
+from disttrain.worlds.shards import Cut, Holders
 
 LR_RATIO = 0.4
 """The default of COSMOS's ``lr_ratio`` here. At a rate that suits AdamW, its usual 0.2 gains about half as much."""
@@ -66,32 +65,31 @@ def refuse_other_optimizers(optimizer: Optimizer, name: str) -> None:
 
 
 class MatrixUpdates:
-    """Overwrites AdamW's update of some ``matrices``. All ``holders`` must make the same calls.
+    """Overwrites AdamW's update of some matrices. All ``holders`` must make the same calls.
 
     Args:
         config: must name its ``ns_dtype``.
-        ranges: for each of the ``holders``, the start and the length of its piece of each matrix.
+        by_holder: the matrices, with the pieces of each of the ``holders``.
         holders: the processes of this host that share the matrices; None if this one has its blocks alone.
     """
 
     def __init__(
-        self,
-        config: MatrixOptimizerConfig,
-        matrices: Sequence[SteppedMatrix],
-        ranges: Sequence[Sequence[Sequence[int]]],
-        holders: ShardHolders | None,
+        self, config: MatrixOptimizerConfig, by_holder: Sequence[Sequence[SteppedMatrix]], holders: Holders | None
     ) -> None:
         kind: Any = config.optimizer
         self._rule = kind([nn.Parameter(torch.zeros(1, 1, device="cpu"))])  # only its mathematics is used
         self._settings = config.of_group(config.name, {})
-        self._borrows_momentum = isinstance(self._rule, OrthogonalMomentum)  # SOAP's is rotated
-        self._pieces = [matrix.piece for matrix in matrices]
-        self._blocks = [HostBlock(matrix.columns, own) for matrix, *own in zip(matrices, *ranges, strict=True)]
+        self._borrows_momentum = "momentum" in self._rule.rowwise_entries  # SOAP's is rotated
         self._holders = holders
         self._rank = 0 if holders is None else holders.rank
-        self._owners = _owners_of(self._blocks, len(ranges))
+        self._pieces = [matrix.piece for matrix in by_holder[self._rank]]
+        self._blocks = [
+            HostBlock(alike[0].columns, [(each.piece.start, each.piece.length) for each in alike])
+            for alike in zip(*by_holder, strict=True)
+        ]
+        self._owners = _owners_of(self._blocks, len(by_holder))
         self._states: dict[int, State] = {}  # like all below, by the number of a matrix
-        self._steps = [0] * len(matrices)
+        self._steps = [0] * len(self._blocks)
         self._groups: dict[int, Group] = {}  # the program's, during a step
         self._old: dict[int, Tensor] = {}
 
@@ -115,9 +113,7 @@ class MatrixUpdates:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Torch's checkpoints step at the rate 0 to create AdamW's state, which must not begin ours."""
-        read: list[Group] = [
-            group | {"lr": float(group["lr"])} for group in optimizer.param_groups
-        ]  # a rate may be a tensor on a GPU
+        read: list[Group] = [group | {"lr": float(group["lr"])} for group in optimizer.param_groups]  # a rate may be on a GPU
         groups = {id(tensor): group for group in read if group["lr"] > 0 for tensor in group["params"]}
         self._groups = {
             number: groups[id(piece.tensor)]

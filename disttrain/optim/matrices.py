@@ -39,6 +39,8 @@ class MatrixBlock:
     """Appended to the names of the block's state; empty if the block is the whole parameter."""
     flat: bool
     """Whether all axes but the first are flattened into one."""
+    host_shape: tuple[int, ...] | None = None
+    """The shape of this host's shards of the block, if they are stepped without the other hosts'."""
 
     def __hash__(self) -> int:
         return hash((id(self.parameter), self.start, self.stop))
@@ -56,8 +58,7 @@ class MatrixBlock:
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape of the block's momentum: ``[m, n]``, or ``[..., m, n]`` for a batch of matrices."""
-        rows = self.stop - self.start
-        rest = self.parameter.shape[1:]
+        rows, *rest = self.host_shape or (self.stop - self.start, *self.parameter.shape[1:])
         return (rows, prod(rest)) if self.flat else (rows, *rest)
 
     @property
@@ -162,7 +163,7 @@ NSDtype = Literal["auto", "bfloat16", "float32", "float64"]
 ADAMW = "adamw"
 BUILD_ONLY_SETTINGS = ("name", "roles", "sharding")
 """Settings that ``build`` and ``share`` use; the optimizer's class does not take them."""
-OPTIMIZER_WIDE_SETTINGS = (*BUILD_ONLY_SETTINGS, "conv", "experts")
+OPTIMIZER_WIDE_SETTINGS = (*BUILD_ONLY_SETTINGS, "conv", "experts", "whole_matrices")
 """Settings of the whole optimizer, which a single parameter group cannot override."""
 
 
@@ -184,6 +185,10 @@ class MatrixOptimizerConfig(OptimizerConfig):
     sharding: WireDtype | None = None
     """Divide the matrices among the workers of each host. Each updates its own and sends the updates to the others of its host in
     this dtype. null: every worker updates all."""
+    whole_matrices: bool = False
+    """Update a matrix that is sharded over several hosts as a whole, which sends it between them uncompressed. false: where
+    gradients are compressed, or inside a program's AdamW, each host treats its own rows as a matrix. A run that has begun with
+    whole matrices keeps them, unless it is inside a program's AdamW."""
     adamw_lr: float = Field(ADAMW_LR, gt=0)
     """The peak learning rate of all parameters that AdamW updates. The schedule multiplies it."""
     adamw_betas: tuple[Beta, Beta] = (0.9, 0.95)

@@ -13,14 +13,16 @@ Gradients are never written to. If a gradient is not finite, the step changes ne
 
 The work is divided in one of two ways, never both. ``_sharded`` has the matrices that FSDP has sharded, and is empty without FSDP
 (``sharded_matrices.py``). ``sharding`` divides whole matrices among a host's workers, and is None until ``shard()`` is called
-(``host_sharding.py``). In both cases a step has collectives, so all processes must make it.
+(``host_sharding.py``). In both cases a step has collectives, so all processes must make it. ``_host_rows`` has those of the
+sharded matrices of which each host steps its own rows (``host_rows.py``).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
-from functools import cached_property
+from functools import cached_property, partial
 from inspect import Parameter, Signature, signature, unwrap
+from itertools import chain
 from math import prod
 from typing import Any, ClassVar
 
@@ -36,6 +38,7 @@ from disttrain.core.log import logger
 from disttrain.core.modules import named
 from disttrain.core.wrapping import replaced
 from disttrain.optim.base import SCHEDULER_KEYS
+from disttrain.optim.host_rows import HostRows, Hosts
 from disttrain.optim.host_sharding import Gathered, HostSharding, OwnDirections, would_pay
 from disttrain.optim.matrices import (
     ADAMW,
@@ -82,11 +85,15 @@ class MatrixOptimizer(Optimizer):
     got no token, is kept from moving along its momentum. Its weights and its state still decay, as with AdamW."""
     gpu_stack_entries: ClassVar[int | None] = None
     """Replaces ``STACK_ENTRIES`` on a GPU that steps all matrices, for a rule with so many kernels that launches limit it."""
+    rowwise_entries: ClassVar[tuple[str, ...]] = ()
+    """The entries of the state that are laid out as the matrix is, and mean the same for any rows of it."""
     __signature__: ClassVar[Signature]
     sharding: HostSharding | None = None
     checks_gradients: bool = True
     """Whether a step first checks that all gradients are finite. The driver turns this off, because it checks them itself."""
     _has_warned_of_sharding = False
+    _is_loaded = False
+    _has_met_its_hosts = False
 
     def __init_subclass__(cls) -> None:
         """Registers the subclass with its config class, and makes the config's settings the subclass's signature."""
@@ -182,6 +189,10 @@ class MatrixOptimizer(Optimizer):
     def _sharded(self) -> ShardedMatrices:
         return ShardedMatrices()
 
+    @cached_property
+    def _host_rows(self) -> HostRows:
+        return HostRows(self._sharded, self.rowwise_entries)
+
     def _owns(self, block: MatrixBlock) -> bool:
         return self.sharding is None or self.sharding.owns(block)
 
@@ -193,33 +204,31 @@ class MatrixOptimizer(Optimizer):
         if group["algorithm"] == ADAMW:
             self.state.update({parameter: adamw_state(parameter) for parameter in group["params"]})
             return
-        self._sharded.add({block: self.cost(*block.matrices, group) for block in blocks(group)})
+        self._sharded.add(blocks(group), partial(self.cost, group=group))
+        self._has_met_its_hosts = False
         states = {block: self._zero_state(block, group) for block in blocks(group)}
         self.state.update({parameter: {} for parameter in group["params"]})
         for block, state in states.items():
             self.state[block.parameter] |= state
 
     def _zero_state(self, block: MatrixBlock, group: Group) -> State:
+        sharded = self._sharded if block.host_shape is None else self._host_rows
         like: dict[str, Any] = {"dtype": state_dtype(block.parameter), "device": block.parameter.device}
         shapes = self.state_shapes(block.shape, group)
-        if self._sharded.is_owned_elsewhere(block):  # torch's checkpoints expect the same names on all processes
+        if sharded.is_owned_elsewhere(block):  # torch's checkpoints expect the same names on all processes
             shapes = dict.fromkeys(shapes, (0,))
         entries = {block.key(entry): torch.zeros(shape, **like) for entry, shape in shapes.items()}
         return {block.key("step"): torch.tensor(0.0, device="cpu"), **entries}
 
-    def _state_hooks(self) -> StateHooks:
+    def _state_hooks(self, state: Mapping[Tensor, State]) -> StateHooks:
         """Returns the hooks for one save or load. They need the full shapes of the states that only an FSDP owner holds."""
-        owners_entries: dict[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]] = {}
-        if self._sharded:
-            for block, group in self._groups_by_block().items():
-                if block in self._sharded:
-                    for entry, shape in self.state_shapes(block.shape, group).items():
-                        owners_entries[block.parameter, block.key(entry)] = (block, shape)
-        return StateHooks(self, self._sharded, owners_entries)
+        groups = self._groups_by_block() if self._sharded else {}
+        shapes = {block: self.state_shapes(block.shape, group) for block, group in groups.items() if block in self._sharded}
+        return StateHooks(self.param_groups, state, self._sharded, self._host_rows, shapes)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state, as torch does. With sharded matrices all processes must call it, and each gets a shard."""
-        with self.register_state_dict_post_hook(self._state_hooks().after_saving, prepend=True):
+        with self.register_state_dict_post_hook(self._state_hooks(self.state).after_saving, prepend=True):
             return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -228,7 +237,7 @@ class MatrixOptimizer(Optimizer):
         If a group has another algorithm, or some state is missing or has another shape (as with another ``rank``), it raises a
         ValueError and loads nothing. With sharded matrices all processes must call it, with their shards or the whole state.
         """
-        hooks = self._state_hooks()
+        hooks = self._state_hooks(self._without_host_rows())
         # These hooks run inside all others, which may change the state before it is loaded, and read it afterwards.
         with (
             self.register_load_state_dict_pre_hook(hooks.before_loading),
@@ -236,6 +245,8 @@ class MatrixOptimizer(Optimizer):
         ):
             super().load_state_dict(state_dict)
         self._auto_dtype.is_loaded = True
+        self._is_loaded = True
+        self._forget_the_hosts()
 
     def _parameters(self) -> list[nn.Parameter]:
         return [parameter for group in self.param_groups for parameter in group["params"]]
@@ -321,7 +332,9 @@ class MatrixOptimizer(Optimizer):
 
     def _step_fsdp_shards(self, groups: Mapping[MatrixBlock, Group]) -> None:
         """Moves this process's shards. ``_sharded`` brings whole gradients to their owners, and the directions back."""
-        for move in self._sharded.moves(lambda gradients: self._directions(gradients, groups), STACK_ENTRIES):
+        directions = partial(self._directions, groups=groups)
+        of_wholes = self._sharded.moves(directions, STACK_ENTRIES, without=self._host_rows)
+        for move in chain(of_wholes, self._host_rows.moves(directions, STACK_ENTRIES)):
             group = groups[move.block]
             self._move(group, move.block, move.part, move.direction, _decay_factor(group, move.moves))
 
@@ -413,6 +426,64 @@ class MatrixOptimizer(Optimizer):
             if direction is not None:
                 factor = -float(group["lr"]) * self.scale(*block.matrix_shape, group)
                 yield rows, direction.reshape(block.part.shape) * factor
+
+    # --- each host's own rows ----------------------------------------------------------------------------------------------
+
+    @property
+    def steps_host_rows(self) -> bool:
+        return bool(self._host_rows)
+
+    @torch.no_grad()
+    def meet_its_hosts(self, hosts: Hosts) -> bool:
+        """Lets each host step its own rows from now on, unless whole matrices are asked for, or have been stepped.
+
+        All processes must call it before each step. Returns whether this call has made the choice.
+        """
+        if self._has_met_its_hosts:
+            return False
+        self._has_met_its_hosts = True
+        wholes = [block for block in self._sharded.owners if block not in self._host_rows]
+        if self.config.whole_matrices or any(self.state[block.parameter][block.key("step")] > 0 for block in wholes):
+            return True
+        self._host_rows.hosts = hosts
+        for group in self._matrix_groups():
+            new = (block for block in blocks(group) if block not in self._host_rows)
+            for block in self._host_rows.add(new, partial(self.cost, group=group)):
+                zeros = self._zero_state(block, group)
+                if self._is_loaded:
+                    self._host_rows.take_over(block, self.state[block.parameter], zeros)
+                self.state[block.parameter] |= zeros
+        return True
+
+    def host_state(self) -> State:
+        """Returns this process's tensors that :meth:`state_dict` leaves out where hosts step their own rows."""
+        numbers = {parameter: number for number, parameter in enumerate(self._parameters())}
+        state = {}
+        for block, group in self._groups_by_block().items():
+            if block in self._host_rows:
+                own = self._host_rows.own_state(block, self.state[block.parameter], list(self.state_shapes(block.shape, group)))
+                state |= {f"parameter {numbers[block.parameter]}: {name}": tensor for name, tensor in own.items()}
+        return state
+
+    def _without_host_rows(self) -> dict[Tensor, State]:
+        """Returns the state, with the zeros of whole matrices in the place of the hosts' rows."""
+        state = {parameter: dict(entries) for parameter, entries in self.state.items()}
+        for block, group in self._groups_by_block().items():
+            if block in self._host_rows:
+                state[block.parameter] |= self._zero_state(block, group)
+        return state
+
+    def _forget_the_hosts(self) -> None:
+        vars(self).pop("_host_rows", None)
+        self._has_met_its_hosts = False
+
+    def restart_sharded_matrices(self) -> None:
+        """Gives them the state that they had before the first step, so that a trial can time both ways to step them."""
+        self._forget_the_hosts()
+        self._is_loaded = False
+        for block, group in self._groups_by_block().items():
+            if block in self._sharded:
+                self.state[block.parameter] |= self._zero_state(block, group)
 
     # --- dividing the work among workers -----------------------------------------------------------------------------------
 

@@ -43,8 +43,8 @@ class SteppedMatrix(NamedTuple):
     piece: MatrixPiece
 
 
-def piece_of(name: str, parameter: Tensor) -> MatrixPiece:
-    """Returns the piece of a parameter that is whole, or whose rows FSDP2 has sharded."""
+def pieces_of(name: str, parameter: Tensor) -> list[MatrixPiece]:
+    """Returns the piece of each process among which FSDP2 has sharded a parameter's rows, or else the whole as one piece."""
     cure = f"leave it to AdamW by a pattern in optimizer.roles, as in optimizer.roles='{{\"{name}\": bias}}'"
     try:
         division = division_of(parameter)
@@ -54,8 +54,9 @@ def piece_of(name: str, parameter: Tensor) -> MatrixPiece:
         raise UserError(f"{name} is sharded by columns, as by tensor parallelism: shard it by rows, or {cure}")
     if parameter.is_complex() or not shard_of(parameter).is_contiguous():
         raise UserError(f"{name} is complex, or not contiguous: {cure}")
-    rows_before = 0 if division is None else sum(division[1].sizes[: division[0].rank])
-    return MatrixPiece(parameter, 0, rows_before * prod(parameter.shape[1:]), shard_of(parameter).numel())
+    rows = [len(parameter)] if division is None else division[1].sizes
+    bounds = accumulate((each * prod(parameter.shape[1:]) for each in rows), initial=0)
+    return [MatrixPiece(parameter, 0, start, stop - start) for start, stop in pairwise(bounds)]
 
 
 def matrices_in(

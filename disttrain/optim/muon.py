@@ -119,6 +119,7 @@ class OrthogonalMomentum(MatrixOptimizer):
     """The base of optimizers that step roughly along their orthogonalised momentum, so that :func:`pull_` applies to them."""
 
     normalises_steps = True
+    rowwise_entries = ("momentum",)
 
     def pull_momentum(
         self, deltas: Mapping[Tensor, tuple[Tensor, Tensor]], share: float, first_rows: Mapping[Tensor, int] | None = None

@@ -14,12 +14,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from disttrain.core.modules import named
+from disttrain.optim.host_rows import HostRows
 from disttrain.optim.matrices import ADAMW, MatrixBlock
 from disttrain.optim.sharded_matrices import ShardedMatrices
 from disttrain.worlds.shards import placed_like
 
-OwnersEntries = Mapping[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]]
-"""Maps a parameter and the name of a state entry to the entry's block and full shape, for sharded matrices only."""
+Shapes = Mapping[MatrixBlock, Mapping[str, tuple[int, ...]]]
+"""The full shape of each entry of each sharded block."""
 
 
 class StateHooks:
@@ -28,21 +29,37 @@ class StateHooks:
     They run inside that call. With sharded matrices they use collectives, so all processes must make the call.
     """
 
-    def __init__(self, optimizer: Optimizer, sharded: ShardedMatrices, owners_entries: OwnersEntries) -> None:
-        self._groups = optimizer.param_groups
-        self._own = dict(optimizer.state)  # the state before the call
+    def __init__(
+        self,
+        groups: list[dict[str, Any]],
+        state: Mapping[Tensor, Mapping[str, Tensor]],
+        sharded: ShardedMatrices,
+        host_rows: HostRows,
+        shapes: Shapes,
+    ) -> None:
+        self._groups = groups
+        self._own = dict(state)  # as it is before the call
         self._parameters = [parameter for group in self._groups for parameter in group["params"]]
         self._sharded = sharded
-        self._owners_entries = owners_entries
+        self._host_rows = host_rows
+        self._shapes = shapes
+        self._owners_entries = {
+            (block.parameter, block.key(entry)): (block, shape) for block in shapes for entry, shape in shapes[block].items()
+        }
         self._saved: dict[Tensor, Any] = {}
 
     def after_saving(self, _: Optimizer, packed: dict[str, Any]) -> None:
         """Replaces the state that only a matrix's owner has by DTensors, of which every process has a shard."""
         states = packed["state"]
         numbers = {parameter: number for number, parameter in enumerate(self._parameters)}
-        for (parameter, entry), (block, shape) in self._owners_entries.items():
-            state = states[numbers[parameter]]
-            states[numbers[parameter]] = state | {entry: self._sharded.for_saving(block, state[entry], shape)}
+        for block, shapes in self._shapes.items():
+            state = states[numbers[block.parameter]]
+            if block in self._host_rows:
+                saved = self._host_rows.saved(block, state, shapes)
+            else:
+                by_key = {block.key(entry): shape for entry, shape in shapes.items()}
+                saved = {key: self._sharded.for_saving(block, state[key], shape) for key, shape in by_key.items()}
+            states[numbers[block.parameter]] = state | saved
 
     def before_loading(self, _: Optimizer, given: dict[str, Any]) -> dict[str, Any]:
         """Checks the given state, and hides it from torch, which would round it. :meth:`after_loading` then loads it."""

@@ -5,6 +5,7 @@ A tensor's owner is the process that gets it whole: for example, to run a matrix
 small helpers for code that may meet DTensors.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import ceil, prod
@@ -50,25 +51,40 @@ class Cut(NamedTuple):
         slices = [self.rows_at(rank, start, stop) for rank in range(len(self.sizes))]
         return Cut(shape, self.axis, tuple(rows.stop - rows.start for rows in slices))
 
+    def among(self, ranks: Sequence[int]) -> "Cut":
+        """Returns the cut of the tensor that consists of these ranks' shards."""
+        sizes = tuple(self.sizes[rank] for rank in ranks)
+        return Cut((*self.shape[: self.axis], sum(sizes), *self.shape[self.axis + 1 :]), self.axis, sizes)
+
 
 def _clamped(value: int, limit: int) -> int:
     return min(max(value, 0), limit)
 
 
-@dataclass(frozen=True)
-class ShardHolders:
-    """The processes along one axis of a device mesh. All must call :meth:`collect` and :meth:`spread` with the same cuts."""
+class Holders(ABC):
+    """The processes that have the shards of some tensors. All must call :meth:`collect` and :meth:`spread` with the same cuts."""
 
-    mesh: Any
-    mesh_axis: int
+    @property
+    @abstractmethod
+    def group(self) -> Any: ...
+
+    @property
+    @abstractmethod
+    def device_type(self) -> str:
+        """The kind of device from which the group sends."""
 
     @property
     def size(self) -> int:
-        return int(self.mesh.size(self.mesh_axis))
+        return int(self.group.size())
 
     @property
     def rank(self) -> int:
-        return int(self.mesh.get_local_rank(self.mesh_axis))
+        return int(self.group.rank())
+
+    @property
+    def ranks(self) -> tuple[int, ...]:
+        """The processes' global ranks."""
+        return tuple(dist.get_process_group_ranks(self.group))
 
     def cut(self, shape: Sequence[int], axis: int = 0) -> Cut:
         """Returns the cut that DTensor makes. The last processes may get less, or nothing."""
@@ -99,10 +115,12 @@ class ShardHolders:
 
     def _exchange(self, sent: list[list[Tensor]], shapes: list[list[tuple[int, ...]]], like: Tensor) -> list[list[Tensor]]:
         """All-to-all: sends ``sent[r]`` to rank r, and receives tensors of ``shapes[r]`` from it. Own tensors are not copied."""
+        if self.size == 1:
+            return sent
         here = self.rank
         home = like.device
-        if home.type != self.mesh.device_type:  # FSDP has offloaded the shards, and its group may send from GPUs only
-            like = like.new_empty(0, device=self.mesh.device_type)
+        if home.type != self.device_type:  # FSDP has offloaded the shards, and its group may send from GPUs only
+            like = like.new_empty(0, device=self.device_type)
         kept = sent[here]
         sent[here] = []
         shapes[here] = []
@@ -112,12 +130,58 @@ class ShardHolders:
             for view, tensor in zip(views, tensors, strict=True):
                 view.copy_(tensor)
         incoming, sizes_in, received = _buffer(shapes, like)
-        group = self.mesh.get_group(self.mesh_axis)
+        group = self.group
         if group in COUNTED:
             COUNTED[group].add(outgoing.nbytes, outgoing.nbytes)
         dist.all_to_all_single(incoming, outgoing, sizes_in, sizes_out, group=group)
         received[here] = kept
         return [[tensor.to(home) for tensor in theirs] for theirs in received]
+
+
+@dataclass(frozen=True)
+class HostHolders(Holders):
+    """Those of a tensor's holders that share this host. ``members`` are their ranks among all holders, in the lane's order."""
+
+    lane: Any
+    """Its process group lasts only as long as it does."""
+    members: tuple[int, ...]
+
+    @classmethod
+    def of(cls, lane: Any, all_ranks: Sequence[int]) -> "HostHolders":
+        """Takes the lane inside this host, and the global ranks of all holders."""
+        return cls(lane, tuple(map(all_ranks.index, dist.get_process_group_ranks(lane.group))))
+
+    @property
+    def group(self) -> Any:
+        return self.lane.group
+
+    @property
+    def device_type(self) -> str:
+        return str(self.lane.device.type)
+
+
+@dataclass(frozen=True)
+class ShardHolders(Holders):
+    """The processes along one axis of a device mesh."""
+
+    mesh: Any
+    mesh_axis: int
+
+    @property
+    def group(self) -> Any:
+        return self.mesh.get_group(self.mesh_axis)
+
+    @property
+    def device_type(self) -> str:
+        return str(self.mesh.device_type)
+
+    @property
+    def size(self) -> int:
+        return int(self.mesh.size(self.mesh_axis))
+
+    @property
+    def rank(self) -> int:
+        return int(self.mesh.get_local_rank(self.mesh_axis))
 
     def joined(self, part: Tensor, cut: Cut) -> Tensor:
         """Returns the DTensor of which this process has ``part``."""

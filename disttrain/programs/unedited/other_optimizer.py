@@ -6,7 +6,7 @@ share them. `optim/inside_adamw.py` then makes their updates.
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from fnmatch import fnmatchcase
 from math import prod
 from types import SimpleNamespace
@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -26,7 +25,7 @@ from disttrain.core.log import logger
 from disttrain.optim.base import OptimizerConfig, Role, whole_shape
 from disttrain.optim.inside_adamw import MatrixUpdates, for_a_programs_adamw, is_an_adam, refuse_other_optimizers
 from disttrain.optim.matrices import MatrixOptimizerConfig
-from disttrain.optim.matrix_pieces import MatrixPiece, matrices_in, piece_of
+from disttrain.optim.matrix_pieces import MatrixPiece, matrices_in, pieces_of
 from disttrain.optim.precision import AUTO, ChosenDtype
 from disttrain.routes.base import RouteSetup
 from disttrain.routes.ddp import ignored_by, is_in_join
@@ -37,7 +36,7 @@ from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
 from disttrain.worlds.consoles import speaks_for_its_host
 from disttrain.worlds.drift import Drift
 from disttrain.worlds.process.differences import refuse_differences
-from disttrain.worlds.shards import ShardHolders, division_of
+from disttrain.worlds.shards import HostHolders, division_of
 from disttrain.worlds.torch_world import TorchLane, TorchWorld
 
 STEPS_TO_NOTICE = 3
@@ -48,28 +47,26 @@ NO_MATRICES = (
 )
 WORKS = (
     "{name} works inside the program's {kind}, at its rate. It updates these parameters: {ours}. These keep their update: "
-    "{others}. Where matrices are sharded, each host takes its own rows as a matrix. This process needs {state} more, and "
-    "{in_a_step} during a step"
+    "{others}. {blocks}. This process needs {state} more, and {in_a_step} during a step"
 )
+BY_HOSTS = "Where matrices are sharded, each host takes its own rows as a matrix"
+AS_WHOLES = "Sharded matrices are updated as wholes, and so travel between the hosts uncompressed"
 
 
 class _SteppedParameter(NamedTuple):
-    """A parameter of a model. Its ``piece`` is None if it keeps AdamW's update."""
+    """A parameter of a model. It has ``pieces`` for each process that shards it, unless it keeps AdamW's update."""
 
     name: str
     role: Role
     parameter: nn.Parameter
-    piece: MatrixPiece | None
+    pieces: Sequence[MatrixPiece]
 
 
 class _Updated:
     """The matrices of one model in one optimizer. ``replicas`` are the processes that must keep equal pieces of them."""
 
-    def __init__(
-        self, updates: MatrixUpdates, parameters: dict[str, Tensor], replicas: TorchWorld | None, host: TorchLane | None
-    ) -> None:
+    def __init__(self, updates: MatrixUpdates, parameters: dict[str, Tensor], replicas: TorchWorld | None) -> None:
         self.updates = updates
-        self._host = host  # whose process group lasts only as long as it does
         self._parameters = parameters
         self._drift = None if replicas is None or replicas.size == 1 else Drift(replicas, parameters)
         self._steps = 0
@@ -86,7 +83,13 @@ class _Updated:
 
 
 class OtherOptimizer:
-    """Watches all optimizers of a process, until ``undo`` is closed, except while a Trainer has an optimizer of ours."""
+    """Watches all optimizers of a process, until ``undo`` is closed, except while a Trainer has an optimizer of ours.
+
+    Attributes:
+        timing: returns the context of the work that it adds to a step.
+    """
+
+    timing: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def __init__(self, config: OptimizerConfig, setup: RouteSetup, is_in_a_trainer: Callable[[], bool], undo: ExitStack) -> None:
         self._is_in_a_trainer = is_in_a_trainer
@@ -127,7 +130,8 @@ class OtherOptimizer:
             with ending_with_the_message():
                 self._follow(optimizer)
         for each in self._updated.get(optimizer, ()):
-            each.updates.before_step(optimizer)
+            with self.timing():
+                each.updates.before_step(optimizer)
 
     def _follow(self, optimizer: Optimizer) -> None:
         """Begins anew whenever a loop trains other parameters. DeepSpeed shows its optimizer one partition at a time."""
@@ -152,7 +156,8 @@ class OtherOptimizer:
         updated = self._updated.get(optimizer, ())
         have_all_stepped = not any(isinstance(each, DistributedDataParallel) and is_in_join(each) for each in self._models)
         for each in updated:
-            each.after_step(optimizer, have_all_stepped)
+            with self.timing():
+                each.after_step(optimizer, have_all_stepped)
 
     # --- an optimizer's first step -------------------------------------------------------------------------------------
 
@@ -162,11 +167,11 @@ class OtherOptimizer:
             trained = list(self._trained_in(model, optimizer))
             by_processes = defaultdict[tuple[Any, Any], list[_SteppedParameter]](list)
             for each in trained:
-                if each.piece is not None:
+                if each.pieces:
                     is_own = each.name in ignored_by(model)  # as each worker's own experts are
                     by_processes[(None, None) if is_own else _groups_of(model, each.parameter)].append(each)
             if by_processes and not is_an_adam(optimizer) and type(optimizer).__name__ != "ZeroRedundancyOptimizer":
-                matrices = {id(each.parameter) for each in trained if each.piece is not None}
+                matrices = {id(each.parameter) for each in trained if each.pieces}
                 self._doubted.setdefault(optimizer, set()).update(matrices)
             elif by_processes:
                 refuse_other_optimizers(optimizer, self._given.name)
@@ -179,9 +184,10 @@ class OtherOptimizer:
         is_an_engine = engine_in(model) is not None
         if not is_an_engine:
             reshard(model)  # after a pass without gradients, FSDP2 shows other tensors than the optimizer has
-        pieces: dict[Tensor, MatrixPiece] = {}
+        pieces = defaultdict[Tensor, list[MatrixPiece]](list)
         if is_an_engine and model.basic_optimizer is optimizer:
-            pieces = {each[0]: MatrixPiece(*each[1:]) for each in stepped_ranges(model)}
+            for each in (each for rank in range(dist.get_world_size()) for each in stepped_ranges(model, rank)):
+                pieces[each[0]].append(MatrixPiece(*each[1:]))
         stepped = set(map(id, pieces)) if is_an_engine else stepped_ids(optimizer)
         if stepped.isdisjoint(map(id, model.parameters())):
             return
@@ -193,19 +199,13 @@ class OtherOptimizer:
         for group in groups:
             for name, parameter in (each for each in group["params"] if id(each[1]) in stepped):
                 is_a_matrix = group["role"] in config.matrix_roles and len(whole_shape(parameter)) > 1
-                piece = (pieces.get(parameter) or piece_of(name, parameter)) if is_a_matrix else None
-                yield _SteppedParameter(name, group["role"], parameter, piece)
+                own = (pieces.get(parameter) or pieces_of(name, parameter)) if is_a_matrix else []
+                yield _SteppedParameter(name, group["role"], parameter, own)
 
     def _updates_for(self, trained: Sequence[_SteppedParameter], sharing: Any, replicating: Any) -> _Updated:
         """All processes of both groups must call it."""
         config = self._config
-        matrices = [
-            matrix
-            for name, role, parameter, piece in trained
-            if piece is not None
-            for matrix in matrices_in(name, whole_shape(parameter), role, piece, config)
-        ]
-        device = matrices[0].piece.tensor.device
+        device = trained[0].pieces[0].tensor.device
         worlds = [None if group is None else connect(group, device, self._setup)[0] for group in (sharing, replicating)]
         dtype = ChosenDtype.on(device)
         for world in filter(None, worlds):
@@ -213,40 +213,48 @@ class OtherOptimizer:
             dtype = dtype.agreed(world)
         if getattr(config, "ns_dtype", None) == AUTO:
             config = config.model_copy(update={"ns_dtype": dtype.dtype})
-        own = [[matrix.piece.start, matrix.piece.length] for matrix in matrices]
         sharers, replicas = worlds
-        host = None if sharers is None else self._lane_of_this_host(sharers)
-        ranges = [own] if host is None else [each["ranges"] for each in host.exchange_metadata({"ranges": own})]
-        holders = None
-        if host is not None and host.group is not None:
-            holders = ShardHolders(DeviceMesh.from_group(host.group, host.device.type), 0)
+        holders = (
+            None if sharers is None else HostHolders.of(self._lane_of_this_host(sharers), dist.get_process_group_ranks(sharing))
+        )
+        by_holder = [
+            [
+                matrix
+                for name, role, parameter, pieces in trained
+                for matrix in matrices_in(name, whole_shape(parameter), role, pieces[member], config)
+            ]
+            for member in (holders.members if holders else [0])
+        ]
         if sharers is not None and replicas is not None:
             layout = {"the hosts of a replica's processes": sharers.hosts.numbers}
             refuse_differences(replicas, "blocks", layout, "Give all hosts equally many processes")
         parameters: dict[str, Tensor] = {each.name: each.parameter for each in trained}
-        return _Updated(MatrixUpdates(config, matrices, ranges, holders), parameters, replicas, host)
+        return _Updated(MatrixUpdates(config, by_holder, holders), parameters, replicas)
 
-    def _lane_of_this_host(self, world: TorchWorld) -> TorchLane | None:
+    def _lane_of_this_host(self, world: TorchWorld) -> TorchLane:
         """A ``strategy.group_size`` says which processes have a fast link, in place of their hosts."""
         hosts = list(world.hosts.numbers or [0] * world.size)
         if size := getattr(self._setup.config, "group_size", None):
             order = world.hosts.ranks_by_host(size) or list(range(world.size))
             hosts = [order.index(rank) // size for rank in range(world.size)]
+        if self._config.whole_matrices:
+            hosts = [0] * world.size
         members = [[rank for rank, other in enumerate(hosts) if other == host] for host in dict.fromkeys(hosts)]
-        lanes = [world.lane(f"matrices inside {ranks[0]}", ranks, in_step=True) for ranks in members if len(ranks) > 1]
-        return next((lane for lane in lanes if isinstance(lane, TorchLane)), None)
+        lanes = [world.lane(f"matrices inside {ranks[0]}", ranks, in_step=True) for ranks in members]
+        return next(lane for lane in lanes if isinstance(lane, TorchLane))
 
     def _announce(self, optimizer: Optimizer, trained: Sequence[_SteppedParameter], updated: Sequence[_Updated]) -> None:
         entries = [Counter[Role](), Counter[Role]()]
         for each in trained:
-            entries[each.piece is None][each.role] += prod(whole_shape(each.parameter))
+            entries[not each.pieces][each.role] += prod(whole_shape(each.parameter))
         ours, others = (", ".join(f"{count:,} of the role {role}" for role, count in each.items()) or "none" for each in entries)
         state = readable_bytes(sum(each.updates.state_bytes for each in updated))
         in_a_step = readable_bytes(sum(each.updates.step_bytes for each in updated))
         if speaks_for_its_host():
-            kind = type(optimizer).__name__
+            blocks = AS_WHOLES if self._config.whole_matrices else BY_HOSTS
+            roles = {"ours": ours, "others": others, "blocks": blocks}
             logger.info(
-                WORKS.format(name=self._given.name, kind=kind, ours=ours, others=others, state=state, in_a_step=in_a_step)
+                WORKS.format(name=self._given.name, kind=type(optimizer).__name__, state=state, in_a_step=in_a_step, **roles)
             )
 
 

@@ -11,10 +11,9 @@ from disttrain.routes.deepspeed import support
 from disttrain.routes.deepspeed.stage3_shards import shard_entries
 
 
-def stepped_ranges(engine: Any) -> Iterator[tuple[Tensor, Tensor, int, int, int]]:
-    """Yields each parameter, its partition, the offset in that, the first entry of the parameter there, and their number."""
+def stepped_ranges(engine: Any, rank: int) -> Iterator[tuple[Tensor, Tensor, int, int, int]]:
+    """Yields each parameter and its partition; and for ``rank``, its offset in that, its first entry there, and their number."""
     zero = engine.optimizer
-    rank = dist.get_rank()
     if engine.zero_optimization_stage() == 3:
         for flat, parameters in zip(zero.fp32_partitioned_groups_flat, zero.fp16_groups, strict=True):
             offset = 0

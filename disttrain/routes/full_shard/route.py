@@ -26,6 +26,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.routes.base import BaselineTraffic, LossScale, Route, RouteSetup, TrainingLoop
 from disttrain.routes.fsdp2.inner import FSDPGroup, fsdp_groups_of, is_replaceable, sharded_modules
 from disttrain.routes.full_shard.all_gather import GatheredWeights, gathered_weights_of
+from disttrain.routes.full_shard.optimizers import MatrixOptimizers
 from disttrain.routes.full_shard.reduce_scatter import Discards, ReduceScatter, refuse_own_collectives
 from disttrain.routes.handshake import connect
 from disttrain.routes.optimizer_steps import stepped_ids, watch_steps
@@ -49,10 +50,6 @@ CONFIG_IN_BFLOAT16 = f"set training.precision=bf16. In a script with Run, shard 
 NO_LAST_PASS = (
     "the optimizer has stepped with only this host's gradients, because the other hosts' still wait for the step's last pass: "
     "call model.set_requires_all_reduce(True) and model.set_is_last_backward(True) before that pass"
-)
-OPTIMIZER_SENDS = (
-    "note: {name} needs whole matrices, so it sends their gradients and updates between the hosts by itself, uncompressed. That "
-    "costs more bytes than the strategy's. If a host can hold the model's state, a hybrid mesh avoids it"
 )
 
 
@@ -121,6 +118,7 @@ class FullShardRoute(Route):
         self._first.note_float32(self._weights.trained_entries, IN_BFLOAT16 if precision is None else CONFIG_IN_BFLOAT16)
         self._discards = Discards()
         self._discards.scatters = [self._scatter_for(number, fsdp_group) for number, fsdp_group in enumerate(self._fsdp_groups)]
+        self._optimizers = MatrixOptimizers(exchanges)
         watch_steps(self._before_step, self._after_step, self._undo)
         for fsdp_module in outermost(fsdp_modules_of(module)):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(UncopiedHook(uncompiled(self._before_forward))))
@@ -212,7 +210,7 @@ class FullShardRoute(Route):
         if self._discards.has_had_sums:
             self._discards.partial.refuse_writes()
         if isinstance(optimizer, MatrixOptimizer) and self._is_stepped_by(optimizer):
-            self._first.log_once(OPTIMIZER_SENDS.format(name=type(optimizer).__name__))
+            self._optimizers.before_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if not self._is_stepped_by(optimizer):
@@ -227,11 +225,13 @@ class FullShardRoute(Route):
     # --- checkpoints ---------------------------------------------------------------------------------------------------
 
     def process_state(self) -> dict[str, Tensor]:
-        return {name: state for exchange in self._exchanges.values() for name, state in exchange.state().items()}
+        errors = {name: state for exchange in self._exchanges.values() for name, state in exchange.state().items()}
+        return errors | self._optimizers.state()
 
     def restore_process_state(self, saved: dict[str, Tensor]) -> None:
+        errors = self._optimizers.restore(saved)
         for exchange in self._exchanges.values():
-            exchange.restore(saved)
+            exchange.restore(errors)
 
 
 def outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:

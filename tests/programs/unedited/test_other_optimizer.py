@@ -56,7 +56,8 @@ def in_a_layout(world, rule, layout, hosts):
         model = DistributedDataParallel(model)
     else:
         fully_shard(model, mesh=mesh_of(2, 2) if layout == "hybrid" else mesh_of(4))
-    holders = {"ddp": "a", "hybrid": "aa", "full": hosts}[layout]
+    holders = {"ddp": "a", "hybrid": "aa", "full": hosts, "whole matrices": "aaaa"}[layout]
+    config = config.model_copy(update={"whole_matrices": layout == "whole matrices"})
     references = {}
     for name in ("1.weight", "2.weight", "3.weight", "4.weight"):
         weight = plain.get_parameter(name).detach()
@@ -89,6 +90,7 @@ def in_a_layout(world, rule, layout, hosts):
         ("cosmos", "hybrid", "aabb"),
         ("cosmos", "full", "aabb"),
         ("cosmos", "full", "abca"),
+        ("cosmos", "whole matrices", "aabb"),
         ("muon", "full", "aaaa"),
         ("muon", "full", "abab"),
     ],

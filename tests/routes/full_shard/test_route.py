@@ -15,7 +15,6 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
-from disttrain.optim import COSMOSConfig
 from disttrain.routes.base import RouteSetup
 from disttrain.routes.choice import route_for
 from disttrain.routes.shard_exchange import exchange
@@ -106,21 +105,6 @@ def test_passes_that_cannot_wait_send_each_and_the_run_says_why(workers):
     words = workers(2, without_room)[0]
     assert "would leave little memory" in words
     assert "the last pass of a step is not known" in words
-
-
-def with_cosmos(world):
-    on_hosts_of(2)
-    words = said()
-    build = COSMOSConfig(rank=4).build
-    with Loop(None, optimizer=build) as plain, Loop(EXACT, door="attach", optimizer=build) as ours:
-        torch.testing.assert_close(ours.train(3).weights(), plain.train(3).weights(), rtol=0, atol=2e-4)
-    return words(), ours.exchange.summary()
-
-
-def test_cosmos_ends_as_under_plain_fsdp_and_its_own_bytes_are_told(workers):
-    words, summary = workers(4, with_cosmos)[0]
-    assert "COSMOS needs whole matrices" in words
-    assert 0 < summary["optimizer_bytes"] < summary["host_bytes"]
 
 
 def with_tensor_parallelism(mesh):

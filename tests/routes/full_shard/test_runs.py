@@ -38,8 +38,9 @@ UNCOMPRESSED = "strategy={name: compressed, compressor: {name: identity}, feedba
 slow = pytest.mark.slow
 
 
-def test_a_config_trains_on_two_hosts_and_resumes_bitwise(launched, config, tmp_path):
-    settings = (*FULL, "strategy.name=econtrol", "checkpoint.every=5")
+@pytest.mark.parametrize("optimizer", ["adamw", "cosmos"])
+def test_a_config_trains_on_two_hosts_and_resumes_bitwise(launched, config, tmp_path, optimizer):
+    settings = ("training.sharding=full", *swap_to(optimizer), *EQUAL, "strategy.name=econtrol", "checkpoint.every=5")
     runs = [("straight", *settings), ("halves", *settings, STOP), ("halves", *settings, RESUME)]
     succeed(launched(4, in_turn, config, tmp_path, runs, (2, 2)))
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0

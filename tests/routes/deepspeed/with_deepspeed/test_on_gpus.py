@@ -17,6 +17,8 @@ CASES = {
     "stage 3 without overlap": replace(ZERO, hosts=3, strategy="econtrol", **WITHOUT_OVERLAP),
     "stage 3 without a copy": replace(ZERO, settings={"weight_bits": "no_copy"}),
     "stage 2 without overlap": replace(ZERO, zero=2, hosts=3, strategy="ef21", **WITHOUT_OVERLAP),
+    "stage 3 with COSMOS": replace(ZERO, optimizer="cosmos", inside_adamw=True),
+    "stage 2 with COSMOS": replace(ZERO, zero=2, optimizer="cosmos", inside_adamw=True),
     "stage 1": replace(ZERO, zero=1, gpus=1, micro_batches=2),
 }
 

@@ -23,9 +23,9 @@ def on_the_second_host(engine, parameter):
     return (torch.arange(parameter.numel()) + parameter.storage_offset() >= len(flat) // 2).view(parameter.shape)
 
 
-def against_the_reference(world, stage):
+def against_the_reference(world, stage, rule):
     connect(2)
-    config, reference = RULES["muon"]
+    config, reference = RULES[rule]
     habits = ZeroHabits(stage, "fp32", 49, zero=(("sub_group_size", 2000),), others=(("gradient_clipping", 0.0),))
     with ZeroLoop(EXACT, habits, optimizer=adamw) as loop, other_optimizer(config) as other:
         other.meet_an_engine(loop.engine)
@@ -46,9 +46,10 @@ def against_the_reference(world, stage):
     return len(references)
 
 
+@pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("stage", [1, 2, 3])
-def test_the_update_is_the_references_on_each_hosts_entries(workers, stage):
-    assert workers(4, against_the_reference, stage)[0] == (16 if stage == 3 else 9)
+def test_the_update_is_the_references_on_each_hosts_entries(workers, stage, rule):
+    assert workers(4, against_the_reference, stage, rule)[0] == (16 if stage == 3 else 9)
 
 
 def with_an_offloaded_optimizer(world):
