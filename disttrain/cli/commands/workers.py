@@ -115,7 +115,8 @@ def profile(*command: Annotated[str, Parameter(name="COMMAND ...")], json: bool 
     The command is the one with which you train, on every host. Its model must be in DDP, FSDP2 or DeepSpeed, also through
     Accelerate, Fabric or a Trainer. Its steps are true training steps. It changes no older file, and its new files are
     removed. The trial ends before the program saves weights, and trackers stay offline. It needs Linux 5.9 or later.
-    The command's own output goes to stderr.
+    The command's own output goes to stderr. With optimizer.name=cosmos before the command, it also shows what that optimizer
+    adds to a step.
 
     For example: disttrain profile torchrun --nproc-per-node 8 train.py
 

@@ -6,6 +6,7 @@ from typing import Any, NoReturn
 
 from disttrain.programs.attaching.in_program import InProgram
 from disttrain.programs.attaching.instructions import Instructions
+from disttrain.programs.attaching.layers import layers_of
 from disttrain.programs.unedited.ending import SAVING, end_together, end_trial
 from disttrain.programs.unedited.saves import holds_weights, is_for_a_collective
 from disttrain.programs.unedited.trial import ProgramTrial
@@ -14,7 +15,7 @@ from disttrain.programs.unedited.trial import ProgramTrial
 class InProfiledProgram(InProgram):
     def __init__(self, instructions: Instructions) -> None:
         self._ended = instructions.ended
-        self._trial = ProgramTrial(instructions.results, instructions.ended)
+        self._trial = ProgramTrial(instructions.results, instructions.ended, layers_of(instructions.overrides).optimizer)
         super().__init__(self._trial)
 
     def connect(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

@@ -85,20 +85,32 @@ def _some_of(paths: Sequence[str]) -> str:
 
 def profile(words: Sequence[str], as_json: bool) -> int:
     arguments = Arguments.of(words)
-    if arguments.settings:
-        raise UserError(f"profile tries the strategies itself, and takes no settings: remove {arguments.settings[0]}")
+    for setting in arguments.settings:
+        if not setting.startswith(("optimizer.", "optimizer=")):
+            raise UserError(f"profile tries the strategies itself, and takes only an optimizer's settings: remove {setting}")
     with arguments.variables_set():
-        return _profile(resolved(arguments.command, EXAMPLE), words, as_json)
+        command = resolved(arguments.command, EXAMPLE)
+        if arguments.settings:
+            _check_optimizer(arguments.settings)
+        return _profile(command, arguments.settings, words, as_json)
 
 
-def _profile(command: Sequence[str], words: Sequence[str], as_json: bool) -> int:
+def _check_optimizer(settings: Sequence[str]) -> None:
+    from disttrain.optim.inside_adamw import for_a_programs_adamw  # these import torch
+    from disttrain.programs.attaching.layers import layers_of
+
+    if (optimizer := layers_of(settings).optimizer) is not None:
+        for_a_programs_adamw(optimizer)
+
+
+def _profile(command: Sequence[str], settings: tuple[str, ...], words: Sequence[str], as_json: bool) -> int:
     if f"{MARK}profile." in os.environ.get("PYTHONPATH", ""):
         raise UserError(INNER_PROFILE)
     if (launcher := os.path.basename(command[0])) in ("srun", *BY_A_DAEMON) and not is_unguarded():
         raise UserError(OUT_OF_REACH.format(launcher))
     if launcher == "ray":
         raise UserError(REFUSALS[ON_RAY])
-    end = _try(command)
+    end = _try(command, settings)
     if end.has_failed and not end.older_files:
         logger.error(f"{end.cause} before the trial was over. {WHERE_TO_LOOK}")
         return USERS_MISTAKE if end.guarded.code == USERS_MISTAKE else FAILED
@@ -140,9 +152,9 @@ def _print(end: CommandsEnd, words: Sequence[str], as_json: bool) -> None:
         write_line("\n".join(["", *block_lines(findings), "", *advice_lines(findings, words)]))
 
 
-def _try(command: Sequence[str]) -> CommandsEnd:
+def _try(command: Sequence[str], settings: tuple[str, ...]) -> CommandsEnd:
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
-        instructions = Instructions("profile", folder)
+        instructions = Instructions("profile", folder, settings)
         end = run_guarded(command, instructions)
         results = json.loads(instructions.results.read_text()) if instructions.results.exists() else None
         reason = instructions.ended.read_text() if instructions.ended.exists() else ""

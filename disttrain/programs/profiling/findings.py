@@ -63,6 +63,10 @@ class Findings:
     contradictions: list[Contradiction]
     """If there is any, the cause is unclear, and nothing is advised."""
     has_measured_loss: bool = False
+    swapped_optimizer: str | None = None
+    """The optimizer that has worked inside the program's AdamW."""
+    swap_seconds: float = 0.0
+    """The time that it has added to a step, under every exchange."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +113,8 @@ def findings_of(results: Mapping[str, Any], cut_short: str) -> Findings:
         sending_optimizers=sending,
         optimizer_seconds=optimizer_seconds,
         contradictions=contradictions,
+        swapped_optimizer=results.get("optimizer"),
+        swap_seconds=median(_most(step, "in_the_swap") for step in limits) if "optimizer" in results else 0.0,
     )
 
 

@@ -79,6 +79,10 @@ def _step_lines(findings: Findings) -> list[str]:
         lines.append(f"The optimizer sends by itself: {names}.")
         step = _milliseconds(findings.optimizer_seconds)
         lines.append(f"Its step takes {step}. That counts as computing, and no strategy shortens it.")
+    if findings.swapped_optimizer:
+        fastest = min(each.step_seconds for name, each in findings.exchanges.items() if name != "none")
+        lines.append(f"{findings.swapped_optimizer} adds {_milliseconds(findings.swap_seconds)} to the program's AdamW in every "
+                     f"row below. That is {findings.swap_seconds / fastest:.0%} of the fastest step.")  # fmt: skip
     return lines
 
 
@@ -110,7 +114,8 @@ def advice_lines(findings: Findings, command: Sequence[str]) -> list[str]:
     """Returns one piece of advice, and the command to run next."""
     words = "disttrain profile" if findings.advised is None else f"disttrain attach {SETTINGS[findings.advised]}"
     if findings.cause == "none":
-        return [*textwrap.wrap(_advice(findings), WIDTH), f"  {shlex.join(command)}"]
+        keeping = "disttrain attach strategy.name=ddp " if findings.swapped_optimizer else ""
+        return [*textwrap.wrap(_advice(findings), WIDTH), f"  {keeping}{shlex.join(command)}"]
     return [*textwrap.wrap(_advice(findings), WIDTH), f"  {words} {shlex.join(command)}"]
 
 

@@ -26,6 +26,8 @@ class StepSeconds(NamedTuple):
     """From the optimizer's step to the next forward pass, and in data loaders at any other time."""
     in_optimizers: float
     num_pauses: int
+    in_the_swap: float = 0.0
+    """In the optimizer that works inside the program's."""
 
 
 @dataclass
@@ -35,6 +37,7 @@ class _OpenStep:
     gaps: list[Interval] = field(default_factory=list)
     pauses: list[Interval] = field(default_factory=list)
     optimizer_steps: list[Interval] = field(default_factory=list)
+    swaps: list[Interval] = field(default_factory=list)
 
 
 class StepClock:
@@ -81,6 +84,12 @@ class StepClock:
         self._wait_for_the_device()
         self._step.pauses.append((start, self.now()))
 
+    @contextmanager
+    def in_the_swap(self) -> Iterator[None]:
+        start = self.now()
+        yield
+        self._step.swaps.append((start, self.now()))
+
     def _wait_for_the_device(self) -> None:
         if self._device.type == "cuda":
             torch.cuda.synchronize(self._device)
@@ -122,6 +131,7 @@ class StepClock:
                 between_steps=_total(step.gaps),
                 in_optimizers=_total(step.optimizer_steps),
                 num_pauses=len(step.pauses),
+                in_the_swap=_total(step.swaps),
             )
             for step, end in ended
         ]

@@ -28,11 +28,14 @@ from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import WithoutRepeats, logger
 from disttrain.core.parameters import exchange_device
 from disttrain.core.wrapping import UncopiedHook, wrap
+from disttrain.optim import OptimizerConfig
 from disttrain.programs.unedited.ending import FINISHED, NO_EXCHANGE, end_trial
+from disttrain.programs.unedited.other_optimizer import OtherOptimizer
 from disttrain.programs.unedited.setting import setting_of
 from disttrain.programs.unedited.step_clock import StepClock
 from disttrain.programs.unedited.trial_steps import OptimizerSteps
 from disttrain.programs.unedited.watch import CALLS_US_ITSELF, Guest, LatestScale, is_a_training_pass
+from disttrain.routes.base import RouteSetup
 from disttrain.routes.ddp import own_hook_of
 from disttrain.routes.ddp.own_hooks import OwnHook, only_averages
 from disttrain.routes.deepspeed.route import attached_engine_of
@@ -62,9 +65,12 @@ STEPS_IN_A_TURN = 4
 
 
 class ProgramTrial(Guest):
-    """Writes its results into the file ``results`` after each turn, and its reason to end into the file ``ended``."""
+    """Writes its results into the file ``results`` after each turn, and its reason to end into the file ``ended``.
 
-    def __init__(self, results: Path, ended: Path) -> None:
+    An ``optimizer`` works inside the program's AdamW in all turns.
+    """
+
+    def __init__(self, results: Path, ended: Path, optimizer: OptimizerConfig | None = None) -> None:
         self._results_file = results
         self._ended_file = ended
         self._models: dict[nn.Module, Switchable] = {}
@@ -81,7 +87,13 @@ class ProgramTrial(Guest):
         self._stepped_after: list[int] = []  # the numbers of passes after which an optimizer has stepped
         self._is_ending_a_pass = False
         self._loss_scale = LatestScale()
+        # Its hooks must come before those below, so that its work belongs to the optimizer's step.
+        self._other = optimizer and OtherOptimizer(optimizer, RouteSetup(QuantizedConfig()), lambda: False, ExitStack())
         self._optimizers = OptimizerSteps(self._after_the_optimizer, partial(end_trial, ended, NO_EXCHANGE))
+        if optimizer is not None and self._other is not None:
+            self._other.timing = self._optimizers.in_the_swap
+            self._results["optimizer"] = optimizer.name
+            self.task += f" optimizer.name={optimizer.name}"
 
     @property
     def has_trained(self) -> bool:
@@ -94,6 +106,12 @@ class ProgramTrial(Guest):
 
     def meet(self, ddp: DistributedDataParallel) -> None:
         self._add(SwitchableDDP(ddp, self._on_exchange))
+        if self._other is not None:
+            self._other.meet(ddp)
+
+    def meet_sharded(self, module: nn.Module) -> None:
+        if self._other is not None:
+            self._other.meet(module)
 
     def serve_whole(self, ddp: DistributedDataParallel, own: OwnHook | None) -> OwnHook:
         model = self._models[ddp]
@@ -109,6 +127,8 @@ class ProgramTrial(Guest):
         self._add(SwitchableFSDP(module, self._on_exchange))
 
     def serve_engine(self, engine: Any) -> None:
+        if self._other is not None:
+            self._other.meet_an_engine(engine)
         if not trains(engine):
             self._frozen_engines.append(engine)
             return
@@ -237,6 +257,7 @@ class ProgramTrial(Guest):
             end_trial(self._ended_file, FINISHED)
         self._present = names[num_turns % len(names)]
         self._turn.close()
+        self._optimizers.restart_sharded_matrices()
         gc.collect()
         try:
             for model in self._trained_models():

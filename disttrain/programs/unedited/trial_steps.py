@@ -1,15 +1,16 @@
 """Watches the steps of a program's optimizers for a trial: whether they send, and whether they go on without any exchange."""
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch.distributed as dist
 from torch.compiler import disable as uncompiled
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from disttrain.optim import MatrixOptimizer
 from disttrain.programs.unedited.step_clock import StepClock
 from disttrain.worlds.traffic import Moment
 
@@ -39,6 +40,7 @@ class OptimizerSteps:
         self._has_a_closure = False
         self._idle_steps = WeakKeyDictionary[object, int]()
         self._idle_since = 0.0
+        self._ours = WeakSet[MatrixOptimizer]()
         register_optimizer_step_pre_hook(uncompiled(self._before))
         register_optimizer_step_post_hook(uncompiled(self._after))
 
@@ -52,6 +54,19 @@ class OptimizerSteps:
         if self._outermost is not None:  # Lightning makes its passes inside the step, and they are not the optimizer's work
             self._begin_counting()
             self._has_a_closure = True
+
+    @contextmanager
+    def in_the_swap(self) -> Iterator[None]:
+        """Context of an optimizer that works inside the program's. Its collectives are not that one's."""
+        before = _num_collectives()
+        with nullcontext() if self.clock is None else self.clock.in_the_swap():
+            yield
+        self._collectives_before += _num_collectives() - before
+
+    def restart_sharded_matrices(self) -> None:
+        """Lets an optimizer of ours choose anew between whole matrices and each host's rows, as it would at a run's start."""
+        for optimizer in self._ours:
+            optimizer.restart_sharded_matrices()
 
     def step_of_deepspeed(self, engine: Any, step: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Wraps the step of an engine, which steps torch's optimizer inside. Its collectives belong to the exchange."""
@@ -76,6 +91,8 @@ class OptimizerSteps:
     def _after(self, optimizer: object, *_: Any) -> None:
         if isinstance(optimizer, Optimizer):
             self._rates = [group["lr"] for group in optimizer.param_groups if group.get("lr") is not None]
+        if isinstance(optimizer, MatrixOptimizer):
+            self._ours.add(optimizer)
         if optimizer is not self._outermost:
             return
         self._outermost = None

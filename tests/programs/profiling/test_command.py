@@ -7,6 +7,7 @@ import shlex
 import socket
 import subprocess
 import sys
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -70,12 +71,49 @@ def test_a_trial_times_all_exchanges_and_ends_the_script_around_the_program(tmp_
     assert advice.endswith("train.py out long loader two_passes scaler\n")
 
 
+WITH_AN_OPTIMIZER = """
+import sys, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from disttrain.optim import Muon
+
+dist.init_process_group("gloo")
+model = fully_shard(torch.nn.Linear(64, 64, bias=False))
+optimizer = (Muon if "muon" in sys.argv else torch.optim.AdamW)(model.parameters())
+for step in range(100):
+    model(torch.randn(4, 64)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    print("by hosts:", getattr(optimizer, "steps_host_rows", None), flush=True)
+"""
+
+
+def test_a_trial_shows_what_another_optimizer_costs():
+    Path("train.py").write_text(WITH_AN_OPTIMIZER)
+    code, output, errors = finished([*PROFILE, "--json", "optimizer.name=cosmos", *ONE_HOST, "train.py"])
+    assert code == 0, errors
+    findings = json.loads(output)
+    assert "cosmos works inside the program's AdamW" in errors
+    assert findings["swapped_optimizer"] == "cosmos"
+    assert 0 < findings["swap_seconds"] < findings["optimizer_seconds"]
+    assert findings["sending_optimizers"] == [], "its messages are not AdamW's"
+
+
+@pytest.mark.slow
+def test_a_programs_own_muon_is_timed_as_each_exchange_would_run_it():
+    Path("train.py").write_text(WITH_AN_OPTIMIZER)
+    code, _, errors = on_two_hosts(PROFILE, "train.py", "muon")[0]
+    assert code == 0, errors
+    by_hosts = [line.endswith("True") for line in errors.splitlines() if line.startswith("by hosts")]
+    assert [(key, len(list(run))) for key, run in groupby(by_hosts)][1:4] == [(True, 4), (False, 4), (True, 4)], "4, 16, 2 bits"
+
+
 @pytest.mark.parametrize(
     ("command", "code", "message"),
     [
         (["true"], 2, "trained no model in torch's DDP or FSDP2"),
         (["sh", "-c", "(setsid sleep 300 &); exit 7"], 1, "failed with exit code 7"),
-        (["strategy.name=co2", "true"], 2, "takes no settings"),
+        (["strategy.name=co2", "true"], 2, "takes only an optimizer's settings"),
+        (["optimizer.name=cosmos", "optimizer.lr=1", "true"], 2, "optimizer.lr does not apply"),
         (["./srun", "python", "train.py"], 2, "put `disttrain profile` after srun"),
         (["sh", "-c", "./sbatch job.sh; sleep 300"], 2, "put `disttrain profile` after sbatch"),
         (["./ray", "job", "submit"], 2, "a running Ray cluster"),

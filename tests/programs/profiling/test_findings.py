@@ -202,3 +202,16 @@ def test_a_trial_that_has_sent_weights_names_its_learning_rates():
     assert "timed at a learning rate of 1e-06 to 4e-06" in said
     assert "1.1 at 2e-05" in said
     assert "learning rate" not in " ".join(block_lines(findings_of(results(), "")))
+
+
+@pytest.mark.parametrize(
+    ("exchanges", "share", "strategy"), [({}, "10%", "ddp"), ({"own": 3.0, "4 bits": 0.25}, "8%", "quantized")], ids=str
+)
+def test_another_optimizers_time_is_shown_and_the_advised_command_keeps_it(exchanges, share, strategy):
+    timed = results(exchanges=exchanges) | {"optimizer": "cosmos"}
+    for step in (step for turn in timed["turns"] for worker in turn["workers"] for step in worker["steps"]):
+        step["in_the_swap"] = 0.1
+    findings = findings_of(timed, "")
+    assert f"cosmos adds 100 ms to the program's AdamW in every row below. That is {share} of" in words_of(findings)
+    advice = advice_lines(findings, ["optimizer.name=cosmos", "torchrun"])
+    assert advice[-1] == f"  disttrain attach strategy.name={strategy} optimizer.name=cosmos torchrun"
