@@ -96,6 +96,7 @@ def new_parser() -> argparse.ArgumentParser:
     )
     add("--set", dest="settings", default=[], help="the strategy's settings", **settings)
     add("--optimizer", default="adamw")
+    add("--inside-adamw", action="store_true", help="lets that optimizer work inside the script's AdamW, as the command does")
     add("--optimizer-set", dest="optimizer_settings", default=[], help="the optimizer's settings", **settings)
     add("--micro-batches", type=int, default=1)
     add("--scaler", action="store_true", help="gives the loop a GradScaler")

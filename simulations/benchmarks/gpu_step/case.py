@@ -30,6 +30,7 @@ class Case:
         full_shard: whether a sharded model is divided over all hosts. Otherwise its mesh is hybrid.
         settings: those of the strategy, as ``attach`` takes them. A delay begins after the first step.
         optimizer: ``adamw`` for torch's fused one, ``TORCHS_MUON``, or a config's optimizer. It gets ``optimizer_settings``.
+        inside_adamw: whether that optimizer works inside the script's fused AdamW, as under the command ``attach``.
         micro_batches: the passes that share the step's computing. All but the last run without the gradients' sync,
             or under a full shard without ``set_requires_all_reduce``.
         sends_in_every_pass: whether the loop leaves that out, so that all passes exchange their gradients.
@@ -74,6 +75,7 @@ class Case:
     zero: int | None = None
     zero_settings: Mapping[str, Any] = field(default_factory=dict)
     learning_rate: float = 2e-5
+    inside_adamw: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, Shapes) and self.model not in MODELS:
@@ -93,8 +95,12 @@ class Case:
             raise ValueError(f"{self.model} has no blocks to shard: leave it whole, or take a model like llama-1b")
         if self.full_shard and not self.sharded:
             raise ValueError("a full shard is sharded: set sharded too")
-        if self.zero is not None and not (self.full_shard and self.optimizer == "adamw" and not self.scaler):
+        if self.zero is not None and not (
+            self.full_shard and (self.optimizer == "adamw" or self.inside_adamw) and not self.scaler
+        ):
             raise ValueError("ZeRO is modelled as a full shard, with AdamW and without a GradScaler")
+        if self.inside_adamw and self.optimizer not in ("cosmos", "muon", "soap"):
+            raise ValueError(f"{self.optimizer} does not work inside AdamW: take cosmos, muon or soap")
         if self.strategy == TORCH_IN_HOSTS and not (self.full_shard and self.hosts > 1 and self.gpus > 1):
             raise ValueError(f"{TORCH_IN_HOSTS} needs a full shard, and several hosts of several GPUs: take {TORCH}")
         if self.strategy == PLAIN_DDP and self.sharded:

@@ -4,7 +4,7 @@ import gc
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from importlib.util import find_spec
 from logging.handlers import BufferingHandler
@@ -81,6 +81,7 @@ def train(case: Case) -> tuple[Trace, float]:
     dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=case.hosts * case.gpus)
     scaler = torch.amp.GradScaler("cuda", enabled=case.scaler)
     model, optimizer = _prepare(case, scaler)
+    swaps = [_swap_into(model, case)] if case.inside_adamw else []
     RECORDER.is_delayed = case.is_delayed
     for step in range(case.num_steps):
         RECORDER.begin_step(step)
@@ -89,6 +90,7 @@ def train(case: Case) -> tuple[Trace, float]:
         else:
             _step(case, model, optimizer, scaler)
         await_idle_threads()
+    swaps.clear()
     _check_the_last_step(case)
     trained = sum(getattr(each, "ds_numel", each.numel()) for each in model.parameters() if each.requires_grad)
     return RECORDER.snapshot(), trained / case.num_shards
@@ -176,13 +178,25 @@ def _hook_into(model: nn.Module, case: Case, settings: dict[str, Any], scaler: t
     route_for(model, RouteSetup(chosen(case.strategy, settings)))
 
 
+def _swap_into(model: nn.Module, case: Case) -> object:
+    """Only the command ``attach`` has this way. It lasts as long as the returned object."""
+    from disttrain.programs.unedited.other_optimizer import OtherOptimizer
+    from disttrain.routes.base import RouteSetup
+    from disttrain.strategies import QuantizedConfig
+
+    config = optimizers[case.optimizer](**case.optimizer_settings)
+    other = OtherOptimizer(config, RouteSetup(QuantizedConfig()), lambda: False, ExitStack())
+    (other.meet_an_engine if case.zero else other.meet)(model)
+    return other
+
+
 def _optimizer(module: nn.Module, case: Case) -> Optimizer:
     if case.optimizer == TORCHS_MUON:
         return _torchs_muon(module, case)
-    if case.optimizer != "adamw":
+    if case.optimizer != "adamw" and not case.inside_adamw:
         return optimizers[case.optimizer](**case.optimizer_settings).build(module)
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    return torch.optim.AdamW(trained, **({"fused": True} | dict(case.optimizer_settings)))
+    return torch.optim.AdamW(trained, **({"fused": True} | dict({} if case.inside_adamw else case.optimizer_settings)))
 
 
 def _torchs_muon(module: nn.Module, case: Case) -> Optimizer:

@@ -148,6 +148,8 @@ def _role(code: CodeType) -> tuple[str, str]:
     path = Path(code.co_filename)
     if path.is_relative_to(PRODUCT):
         file = path.relative_to(PRODUCT).as_posix()
+        if file == "programs/unedited/other_optimizer.py":
+            return "optimizer", file
         return "" if file.startswith(("optim/", "core/", "worlds/")) else "exchange", file
     if path.is_relative_to(TORCH):
         file = path.relative_to(TORCH).as_posix()
