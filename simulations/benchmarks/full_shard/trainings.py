@@ -5,13 +5,14 @@ without units for bfloat16 is several times as slow in it.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from disttrain.config import RunConfig, load_config
 from disttrain.core.random import seed_model
@@ -57,10 +58,19 @@ def train(training: Training) -> float:
     """Returns the held-out loss of the owners' float32 weights."""
     config = training.config()
     seed_model(training.seed)
-    problem = preferences(training, config) if training.case == DPO else next_tokens(training, config)
+    problem = problem_of(training, config)
+    made = list(steps_of(training, config, problem, config.optimizer.build(problem.model)))
+    return problem.held_out_loss(problem.model) if len(made) == training.steps else math.inf
+
+
+def problem_of(training: Training, config: RunConfig) -> Problem:
+    return preferences(training, config) if training.case == DPO else next_tokens(training, config)
+
+
+def steps_of(training: Training, config: RunConfig, problem: Problem, optimizer: Optimizer) -> Iterator[int]:
+    """Yields the number of each step when it is made. It ends early if the training diverges."""
     model = problem.model
     computing = deepcopy(model).train()
-    optimizer = config.optimizer.build(model)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, config.lr_multiplier)
     shard = FullShardInOneProcess(model, training.method) if isinstance(training.method, int) else Uncompressed(model)
     hosts = range(1 if training.method == ALONE else HOSTS)
@@ -68,10 +78,10 @@ def train(training: Training) -> float:
         gather_(computing, model)
         shard.reduce([gradients_of(problem.loss(computing, step, host), computing) for host in hosts])
         if not nn.utils.clip_grad_norm_(model.parameters(), config.training.clip_norm, foreach=True).isfinite():
-            return math.inf
+            return
         optimizer.step()
         schedule.step()
-    return problem.held_out_loss(model)
+        yield step
 
 
 @torch.no_grad()

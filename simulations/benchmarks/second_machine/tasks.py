@@ -33,7 +33,15 @@ def from_scratch(width: int) -> Task:
     return Task("from scratch", settings, steps=2000, samples=4, validation_samples=1024, adamw_share=0.5)
 
 
+def gpt(width: int, layers: int) -> Task:
+    settings = (f"model={{name: gpt, width: {width}, layers: {layers}, heads: 4}}", "data.sequence_length=64")
+    return Task("from scratch", (*settings, "schedule.warmup_ratio=0.1"), steps=300, samples=8, validation_samples=512)
+
+
 TASKS = {
+    "gpt128": gpt(128, 2),
+    "gpt192": gpt(192, 4),
+    "gpt256": gpt(256, 7),
     "scratch": from_scratch(64),
     "scratch128": from_scratch(128),
     "scratch256": from_scratch(256),
