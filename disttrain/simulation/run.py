@@ -65,7 +65,7 @@ def check(loaded: LoadedConfig, workers: int, may_use_gpu: bool = True) -> None:
     if config.training.own_data:
         problems.append("training.own_data: a simulation has one host's data: set it to false, and divide them by a partition")
     if config.training.sharding != "none":
-        problems.append("training.sharding: a simulated worker is one row, with the result of a sharded one: set it to none")
+        problems.append("training.sharding: a simulated worker is one row, which cannot be sharded: set it to none")
     if config.training.compile:
         problems.append("training.compile: a simulation computes all workers' gradients at once, uncompiled: set it to false")
     if getattr(config.optimizer, "sharding", None) is not None:
