@@ -21,28 +21,23 @@ nav:
   - Start:
       - Overview: README.md
       - docs/install.md
-      - Tutorial: docs/tutorial.md
       - docs/concepts.md
+      - docs/compatibility.md
   - Train:
-      - docs/finetune.md
-      - docs/preferences.md
-      - docs/data.md
       - docs/own_program.md
-      - docs/stacks.md
+      - FSDP2 and DeepSpeed: docs/sharding.md
       - docs/trainers.md
       - docs/own_loop.md
+      - docs/hybrid.md
+      - docs/finetune.md
+      - docs/data.md
       - docs/gpus.md
-      - Shard a large model: docs/sharding.md
-      - DeepSpeed: docs/deepspeed.md
-      - Online RL: docs/rl.md
       - docs/strategies.md
       - docs/compare.md
   - Run:
       - docs/cluster.md
       - docs/internet.md
-      - docs/uneven.md
       - docs/hub.md
-      - docs/server.md
       - docs/monitor.md
       - docs/results.md
       - docs/troubleshooting.md
@@ -52,14 +47,11 @@ nav:
   - Understand:
       - docs/algorithms.md
       - docs/benchmarks.md
-      - docs/simulate.md
       - docs/extend.md
       - The PLM recipe: configs/plm/README.md
   - Look up:
       - Settings: docs/reference.md
-      - docs/compatibility.md
       - Commands: docs/commands.md
-      - docs/records.md
       - docs/api.md
       - docs/changelog.md
       - SECURITY.md
@@ -71,4 +63,5 @@ nav:
       - Guards: docs/contributors/guards.md
       - simulations/README.md
       - simulations/benchmarks/README.md
+      - simulations/checks/README.md
       - simulations/papers/README.md

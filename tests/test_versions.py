@@ -46,7 +46,7 @@ def test_the_torch_that_runs_the_tests_is_among_the_tested():
 
 
 def test_the_manual_names_the_tested_versions_of_deepspeed():
-    assert f"tested with DeepSpeed {support.OLDEST} and {support.NEWEST}," in text_of("docs/deepspeed.md")
+    assert f"tested with DeepSpeed {support.OLDEST} and {support.NEWEST}," in text_of("docs/sharding.md")
 
 
 def checked(monkeypatch, offered, settings=""):

@@ -2,7 +2,7 @@
 
     python -m simulations.benchmarks.attach_start [--repeats 5]
 
-Two workers train the README's model under torchrun. After its first step, worker 0 adds up the processor time of itself, of its C
+Two workers train a small model under torchrun. After its first step, worker 0 adds up the processor time of itself, of its C
 compiler, and of the processes above it: torchrun, and the command with its helper. The first start under `attach` has an empty
 cache. Later ones take turns with starts without disttrain, and the table has their medians.
 """

@@ -10,7 +10,7 @@ from disttrain.tasks.objectives import Preference
 from disttrain.tasks.objectives.preference_losses import DPO, IPO, SPPO, TDPO
 from tests.integrations.hosts import TEXT, llama, quiet, tokenizer
 
-PAGE = Path(__file__).parents[2] / "docs" / "preferences.md"
+PAGE = Path(__file__).parents[2] / "docs" / "finetune.md"
 SAME = {
     "sigmoid": (Preference(loss=DPO(beta=0.3)), {}, 1),
     "robust": (Preference(loss=DPO(beta=0.3), label_smoothing=0.1, robust=True), {"label_smoothing": 0.1}, 1),

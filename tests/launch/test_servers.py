@@ -42,7 +42,8 @@ def with_requirements(names):
 @pytest.mark.slow
 @pytest.mark.parametrize(("blocks", "modules"), [(1, OF_A_HUB), (2, ["disttrain.launch.coordinator"])])
 def test_the_pages_packages_are_enough(blocks, modules):
-    commands = [words for block in blocks_of(ROOT / "docs/server.md")[:blocks] for words in block.commands]
+    installing = [block for block in blocks_of(ROOT / "docs/hub.md") if "pip install" in block.text]
+    commands = [words for block in installing[:blocks] for words in block.commands]
     installed = with_requirements(word for words in commands if words[0] == "pip" for word in words[2:] if word.isalpha())
     assert ("torch" in installed) == (blocks == 2)
     owners = metadata.packages_distributions()

@@ -12,28 +12,24 @@ EXTENSIONS = "manual/test_extend.py::test_simulated_and_real_workers_learn_the_s
 ELSEWHERE = {
     # These tests read the block from its page.
     ("README.md", "disttrain profile"): "manual/test_readme.py::test_profile_and_attach_go_before_torchrun",
-    ("README.md", "emulate train.py"): "manual/test_readme.py::test_before_and_after_are_as_in_the_table",
+    ("compare.md", "emulate train.py"): "manual/test_readme.py::test_before_and_after_are_as_in_the_table",
     ("trainers.md", "disttrain.attach("): TRAINERS,
     ("algorithms.md", "def quantize("): "compression/test_formula.py::test_a_tile_decodes_to_the_numbers_of_the_formula",
     ("extend.md", "block_max"): EXTENSIONS,
     ("extend.md", "SignMomentum"): EXTENSIONS,
     ("extend.md", "sign_momentum"): EXTENSIONS,
     ("extend.md", "easgd"): STRATEGY,
-    ("preferences.md", "DPOTrainer"): (
+    ("finetune.md", "DPOTrainer"): (
         "integrations/test_preference_losses.py::test_the_guides_trainer_learns_with_a_loss_that_trl_lacks"
     ),
     ("results.md", "from_pretrained"): "cli/test_exporting.py::test_the_example_of_the_page_runs",
     ("data.md", '"tool_calls"'): "tasks/data/test_tool_calls.py::test_the_pages_row_is_learned",
     ("data.md", '"parent_id"'): "tasks/data/test_trees.py::test_the_pages_messages_are_one_example",
     ("extend.md", "SignOfMean"): "training/federated/simulated/test_federated.py::test_an_algorithm_of_the_users_own",
-    ("server.md", "tar -"): ("manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"),
-    ("server.md", "continue-run"): ("manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"),
+    ("hub.md", "tar -"): ("manual/test_backups.py::test_a_federated_run_outlives_the_hubs_disk_and_moves_with_its_folder"),
+    ("hub.md", "continue-run"): ("manual/test_backups.py::test_a_private_run_of_scripts_gets_a_new_log_on_another_hub"),
     # These do the same in their own words.
     ("gpus.md", "doctor --gpu"): "launch/test_selftest.py::test_all_checks_run_as_processes_on_the_cpu",
-    (
-        "tutorial.md",
-        "is back",
-    ): "launch/test_across_the_internet.py::test_two_hosts_behind_nat_stay_one_run_through_short_faults",
     ("hub.md", "disttrain coordinate"): (
         "launch/test_coordinator_behind_routers.py::test_a_coordinator_is_killed_and_started_again_and_the_run_ends_as_one"
     ),
@@ -52,18 +48,18 @@ ELSEWHERE = {
 
 FRAMES = {
     ("README.md", "exchange.finish()"): in_ranks(2, frames.loop_under_ddp),
-    ("tutorial.md", "disttrain join"): frames.two_hosts,
-    ("tutorial.md", "pipeline("): frames.script,
-    ("preferences.md", '"rejected"'): frames.rows_like_this,
+    ("internet.md", "finetune.yaml --elastic"): frames.two_hosts,
+    ("internet.md", "pipeline("): frames.script,
+    ("finetune.md", '"rejected"'): frames.rows_like_this,
     ("strategies.md", "COSMOS("): in_ranks(None, frames.optimizer_alone),
-    ("simulate.md", "at: 10s"): frames.events,
+    ("compare.md", "at: 10s"): frames.events,
     ("internet.md", "disttrain hub"): frames.three_hosts,
     ("internet.md", "trainer.train()"): in_ranks(None, frames.trainer_as_a_site),
     ("internet.md", "exchange.should_stop"): in_ranks(None, frames.loop_as_a_site),
-    ("sharding.md", "disttrain join"): frames.sharded_sites,
-    ("sharding.md", "SFTTrainer("): frames.sharded_trainer,
-    ("sharding.md", "torchrun"): frames.with_a_line,
-    ("simulate.md", "--repeat"): frames.repeated,
+    ("hybrid.md", "disttrain join"): frames.sharded_sites,
+    ("hybrid.md", "SFTTrainer("): frames.sharded_trainer,
+    ("hybrid.md", "torchrun"): frames.with_a_line,
+    ("compare.md", "--repeat"): frames.repeated,
     ("algorithms.md", "get_peft_model"): in_ranks(2, frames.adapters_by_one_byte),
     ("trainers.md", "exchange.state_dict()"): in_ranks(2, frames.saving_an_exchange),
     ("own_loop.md", "MyModel()"): frames.script_with_the_readers_names,

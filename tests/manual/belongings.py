@@ -48,7 +48,7 @@ def lay_out(page, texts):
         Path("notes.jsonl.gz").write_bytes(gzip.compress(json.dumps({"text": "A note."}).encode()))
         Path("conversations.jsonl.gz").write_bytes(conversations())
         Path("quiz.csv").write_text("passage,question,solution\n" + "".join(f"It is {n}.,Twice?,{2 * n}\n" for n in range(40)))
-    if page == "sharding.md":
+    if page == "hybrid.md":
         Path("conversations.jsonl.gz").write_bytes(conversations())
     if page == "results.md":
         Path("test.jsonl").write_bytes(b"".join(gzip.decompress(conversations()).splitlines(keepends=True)[:8]))

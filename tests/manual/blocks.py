@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-GENERATED = {"api.md", "commands.md", "compatibility.md", "reference.md"}
+GENERATED = {"api.md", "commands.md", "reference.md"}
 """Pages whose blocks are not run here; tests/releases/ runs those of api.md."""
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("configs/**/*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
 

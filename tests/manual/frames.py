@@ -71,6 +71,7 @@ def on_the_loopback(words):
 
 def train_together(terminal, first, guest):
     """Runs the commands of a first host and a guest side by side. Both must end with the same weights."""
+    earlier = finished_runs()
     started = [terminal.start(shrunk(first))]
     try:
         line = line_to_join(started[0])
@@ -80,7 +81,7 @@ def train_together(terminal, first, guest):
     finally:
         for each in started:
             each.kill()
-    first_result, second_result = (json.loads(path.read_text())["weights_sha256"] for path in finished_runs())
+    first_result, second_result = (json.loads(path.read_text())["weights_sha256"] for path in finished_runs() - earlier)
     assert first_result == second_result
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 def type_in(study, place, words, **filled):
     """Types the block that has these words. Returns the program of its last command, if that is one of disttrain's."""
-    block = block_with("server.md", words)
+    block = block_with("hub.md", words)
     (study.folder / place).mkdir(exist_ok=True)
     program = None
     for name, *arguments in block.commands:

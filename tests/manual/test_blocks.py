@@ -31,7 +31,7 @@ def test_every_block_is_accounted_for():
 
 @pytest.mark.parametrize(("language", "text"), [("python", "train()\n"), ("", "sbatch job\n"), ("sh", "disttrain doctor\n")])
 def test_a_block_that_nothing_runs_is_noticed(language, text):
-    assert not is_accounted_for(Block("tutorial.md", language, text))
+    assert not is_accounted_for(Block("internet.md", language, text))
 
 
 def test_the_tables_name_blocks_and_tests_that_exist():
@@ -54,8 +54,7 @@ def test_commands_have_options_and_settings_that_exist(monkeypatch):
         arguments = with_end_of_options(arguments) if command in ("attach", "profile") else arguments
         _, given, _ = app.parse_args([command, *arguments], exit_on_error=False, print_error=False)
         if given.args and str(given.args[0]).startswith("configs/"):
-            repeats = "training.shares=runs/"  # which needs the folder of an earlier command
-            load_config(given.args[0], [each for each in given.args[1:] if not each.startswith(repeats)])
+            load_config(given.args[0], given.args[1:])
             checked += 1
     assert checked > 15
 

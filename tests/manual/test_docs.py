@@ -38,7 +38,7 @@ def test_pages_that_the_source_names_exist():
 
 def test_the_manual_is_short():
     pages = [page for page in ROOT.glob("docs/*.md") if page.name not in GENERATED]
-    assert len(pages) <= 32
+    assert len(pages) <= 25
 
 
 def test_the_readme_links_every_page():

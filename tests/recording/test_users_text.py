@@ -101,7 +101,7 @@ def test_a_run_keeps_its_steps_and_the_manual_lists_its_keys(launched, tmp_path)
     for file in (*ROOT.glob("disttrain/strategies/**/*.py"), *ROOT.glob("disttrain/simulation/*.py")):
         for method in re.findall(r"    def (?:metrics|numbers)\(.*?(?=\n\n|\Z)", file.read_text(), re.DOTALL):
             keys |= set(re.findall(r'"(\w+)"(?:: |\] =)', method))
-    manual = (ROOT / "docs/records.md").read_text()
+    manual = (ROOT / "docs/monitor.md").read_text()
     assert {"penalty", "peer_distance", "loss_min"} <= keys
     assert not {key for key in keys if f"`{key}`" not in manual}
 

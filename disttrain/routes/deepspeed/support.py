@@ -23,7 +23,7 @@ ACCUMULATES_WITH_OFFLOADING = "0.19.0"
 """Before this version, ZeRO-2 with an offloaded optimizer keeps only a step's first and last pass (DeepSpeed's pull request
 7967). It keeps only the last if its config has one pass, and the loop makes more."""
 IN_BFLOAT16 = "set bf16.enabled in DeepSpeed's config"
-PAGE = "docs/deepspeed.md#what-is-refused"
+PAGE = "docs/compatibility.md#under-deepspeed"
 
 SUPPORTED_SETTINGS = {
     "allgather_bucket_size", "allgather_partitions", "allgather_sequential", "compute_grad_norm", "cpu_offload",

@@ -182,7 +182,7 @@ def test_the_command_gives_json_and_says_when_the_hub_has_ended(capsys, tmp_path
         code, output, _ = command(capsys, line.text(), "--json")
     told = json.loads(output)
     assert (code, told["state"], told["is_over"], told["step"], told["steps"]) == (0, "finished", True, 8, 8)
-    page = (ROOT / "docs/records.md").read_text()
+    page = (ROOT / "docs/monitor.md").read_text()
     states = [*get_args(RunCondition), *get_args(SiteCondition)]
     assert not [key for key in [*told, *told["sites"][0], *states] if f"`{key}`" not in page]
     with socket.socket() as held:  # so that the port stays ours, and refuses
