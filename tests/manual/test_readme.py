@@ -1,4 +1,4 @@
-"""The README's script runs under the README's commands, and its figures are those of the stored outcomes."""
+"""The manual's small script runs under the README's commands, and the README's figures are those of the stored outcomes."""
 
 import re
 from pathlib import Path
@@ -22,8 +22,8 @@ COLUMNS = {
 """By strategy, its table of second_machine, and its column there."""
 
 
-def cells_after(cell):
-    (rest,) = re.findall(rf"\| {cell} \| (.*) \|$", README, re.MULTILINE)
+def cells_after(cell, page=README):
+    (rest,) = re.findall(rf"\| {cell} \| (.*) \|$", page, re.MULTILINE)
     return rest.split(" | ")
 
 
@@ -68,26 +68,27 @@ def test_the_memory_is_that_of_the_benchmarks(name):
 
 @pytest.fixture
 def terminal(tmp_path, monkeypatch):
-    """A terminal in a folder that has the README's script."""
+    """A terminal in a folder that has the manual's small script."""
     monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text(block_with("README.md", "# train.py").text)
+    Path("train.py").write_text(block_with("compare.md", "# train.py").text)
     return Terminal(None, tmp_path)
 
 
 @pytest.mark.slow
 def test_profile_and_attach_go_before_torchrun(terminal):
-    profile, attach = block_with("README.md", "disttrain profile").commands
+    profile, *attached = block_with("README.md", "disttrain profile").commands
     terminal.wait_for(terminal.start(profile))
     assert "4 bits (quantized)" in terminal.said
-    terminal.wait_for(terminal.start(attach))
-    assert "less than torch DDP's 210.2 MB" in terminal.said
+    for attach in attached:
+        terminal.wait_for(terminal.start(attach))
+        assert "less than torch DDP's 210.2 MB" in terminal.said
 
 
 @pytest.mark.slow
 def test_before_and_after_are_as_in_the_table(terminal):
-    for row, command in zip(("before", "after"), block_with("README.md", "emulate train.py").commands, strict=True):
+    for row, command in zip(("before", "after"), block_with("compare.md", "emulate train.py").commands, strict=True):
         terminal.run(command)
         megabytes, seconds = re.search(r"carried ([\d.]+) MB .*: ([\d.]+) s over", terminal.said).groups()
         loss = re.search(r"loss ([\d.]+) after", terminal.said)[1]
-        shown = [float(cell.split()[0]) for cell in cells_after(row)]
+        shown = [float(cell.split()[0]) for cell in cells_after(row, (ROOT / "docs/compare.md").read_text())]
         assert [float(megabytes), float(seconds), float(loss)] == pytest.approx(shown, rel=0.05)
