@@ -58,7 +58,7 @@ class ElasticMember(Participant):
 
     Threads, of which only :meth:`leave` takes a lock:
 
-    - The lane's jobs call :meth:`note_record` and :meth:`restore_weights`, and read :attr:`is_leaving`.
+    - The lane's jobs call :meth:`note_record` and :meth:`retract_progress`, and read :attr:`is_leaving`.
     - :meth:`watch_stop_requests` starts a thread that polls for a stop request. That thread reads :attr:`is_leaving`, sets
       ``status.wish``, and may call :meth:`leave`.
     - The loop's thread calls everything else, directly or through the world, and :meth:`leave` too.
@@ -117,9 +117,9 @@ class ElasticMember(Participant):
     def take_progress(self) -> Progress:
         return self.status.take_progress(self.tick)
 
-    def restore_weights(self, progress: Progress) -> None:
+    def retract_progress(self, progress: Progress) -> None:
         """Keeps ``progress`` for the next round, because its own round has closed without this worker."""
-        self.status.restore_weights(progress)
+        self.status.retract_progress(progress)
 
     def note_record(self, record: Record) -> None:
         self.status.note_record(record)

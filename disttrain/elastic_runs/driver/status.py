@@ -25,7 +25,7 @@ class PiggybackedStatus(StatusExchange):
     The logged loss is this worker's own, and ``mean_loss`` is the last round's. A follower of a sharded worker has no ``world``.
     It gets the efforts from its leader, and must ask the leader for the rest.
 
-    The lane's jobs call :meth:`note_record` and :meth:`restore_weights`. Both only append to a deque, from which the loop's
+    The lane's jobs call :meth:`note_record` and :meth:`retract_progress`. Both only append to a deque, from which the loop's
     thread pops, so there is no lock. The member's thread for stop requests sets ``wish`` and reads :attr:`stop`. The loop's
     thread does the rest.
 
@@ -149,7 +149,7 @@ class PiggybackedStatus(StatusExchange):
         own = self._tokens + sum(self._tokens_under_way.values())
         return last.tokens + round(own * len(self._world.members) / (self._balancer.last_weight or 1))
 
-    def restore_weights(self, progress: Progress) -> None:
+    def retract_progress(self, progress: Progress) -> None:
         """Runs on the lane when a round has closed without this worker. Under a backlog, its work counts in the next round."""
         if trains_on(self._strategy):
             self._taken_back.append(progress)

@@ -30,8 +30,8 @@ def sampled_indices(entries: int, tick: int) -> slice:
 class Participant:
     """The interface by which an elastic world queries and notifies the training. These defaults serve a world without a driver.
 
-    `elastic_runs/driver/member.py` implements it. Jobs of the lane call :meth:`restore_weights` and :meth:`note_record`, and read
-    :attr:`is_leaving`, while training goes on. The training thread calls the rest.
+    `elastic_runs/driver/member.py` implements it. Jobs of the lane call :meth:`retract_progress` and :meth:`note_record`, and
+    read :attr:`is_leaving`, while training goes on. The training thread calls the rest.
     """
 
     @property
@@ -72,7 +72,7 @@ class Participant:
         """Returns the progress report to piggyback on the next round."""
         return Progress()
 
-    def restore_weights(self, progress: Progress) -> None:
+    def retract_progress(self, progress: Progress) -> None:
         """Takes back a progress report whose round has closed without this worker, so that it can be sent again."""
 
     def note_record(self, record: Record) -> None:

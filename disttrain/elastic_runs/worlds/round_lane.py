@@ -125,7 +125,7 @@ class RoundLane(GatheringWorld, PipelinedLane):
             outcome = self.log.receive(sent, guard)
         self._world.count_sent_bytes()
         if outcome is not None and self.log.worker not in outcome.contributors and not outcome.refusal:
-            self._world.participant.restore_weights(progress)
+            self._world.participant.retract_progress(progress)
         round.held_up_by = round.held_up_by or (None if outcome is None else outcome.held_up_by)
         lasting = {name: getattr(progress, name) for name in ("wish", "lag", "validation")}
         round.progress, round.sample = Progress(**lasting), None  # if the job gathers again, nothing is reported twice
