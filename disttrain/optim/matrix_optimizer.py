@@ -458,7 +458,7 @@ class MatrixOptimizer(Optimizer):
     def host_state(self) -> State:
         """Returns this process's tensors that :meth:`state_dict` leaves out where hosts step their own rows."""
         numbers = {parameter: number for number, parameter in enumerate(self._parameters())}
-        state = {}
+        state: State = {}
         for block, group in self._groups_by_block().items():
             if block in self._host_rows:
                 own = self._host_rows.own_state(block, self.state[block.parameter], list(self.state_shapes(block.shape, group)))

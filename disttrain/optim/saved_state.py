@@ -43,7 +43,7 @@ class StateHooks:
         self._sharded = sharded
         self._host_rows = host_rows
         self._shapes = shapes
-        self._owners_entries = {
+        self._owners_entries: dict[tuple[Tensor, str], tuple[MatrixBlock, tuple[int, ...]]] = {
             (block.parameter, block.key(entry)): (block, shape) for block in shapes for entry, shape in shapes[block].items()
         }
         self._saved: dict[Tensor, Any] = {}

@@ -78,7 +78,7 @@ class ShardedMatrices:
         holders, cut = division
         return Placement(block, holders, cut.of_rows(block.start, block.stop), cut.rows_at(holders.rank, block.start, block.stop))
 
-    def __contains__(self, block: MatrixBlock) -> bool:
+    def __contains__(self, block: object) -> bool:
         return block in self._placements
 
     def __len__(self) -> int:
@@ -105,7 +105,7 @@ class ShardedMatrices:
         alike: dict[tuple[Holders, torch.dtype], list[MatrixBlock]] = {}
         # Owners wait for each other in every wave, so all begin with their costliest blocks.
         for block in sorted(self._owners, key=lambda block: -self._costs[block]):
-            if block.parameter.grad is not None and prod(block.shape) and block not in without:
+            if block.parameter.grad is not None and 0 not in block.shape and block not in without:
                 alike.setdefault((self._placements[block].holders, block.parameter.dtype), []).append(block)
         for (holders, _), blocks in alike.items():
             max_entries = max(most_entries, *(prod(block.shape) for block in blocks))

@@ -179,7 +179,7 @@ class ShardedProcess(WorkerProcess):
         alone = ShardedWeights.alone(module, strategy, world)
         setup = RouteSetup(config.strategy, world.traffic, config.training.seed, precision=precision.name)
         route = route_for_one_mesh(alone, setup, self._spans_hosts)
-        if route.replaces_collectives:  # Muon, SOAP and COSMOS send whole matrices over its mesh
+        if route.replaces_collectives:  # Muon, SOAP and COSMOS may send whole matrices over its mesh
             alone.undo.enter_context(route.program_traffic().counting())
         return Attachment(alone, route)
 

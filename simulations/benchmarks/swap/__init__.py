@@ -1,4 +1,4 @@
 """What does `disttrain attach optimizer.name=cosmos` gain over the program's AdamW?
 
-`losses.py` has the steps to AdamW's loss, from the trainings of `trainings.py`. `link.py` has the time on a slow link.
+`losses.py` has the steps to AdamW's loss, from the trainings of `trainings.py`.
 """
