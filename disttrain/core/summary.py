@@ -219,6 +219,7 @@ def _waits(summary: dict[str, Any]) -> str:
     """Formats the shares of the time in which this worker has waited. What has no other cause counts for the network."""
     causes = {WORDS[cause]: seconds for cause, seconds in summary.get("waits", {}).items()}
     causes["for compressing"] = summary.get("coding_seconds", 0.0)
+    causes["for compiling"] = summary.get("compiling_seconds", 0.0)
     rest = max(0.0, summary["exposed_seconds"] - sum(causes.values()))
     slower = min(rest, summary.get("waiting_for_slower_seconds", 0.0))
     causes["for a slower worker"] = slower

@@ -153,7 +153,8 @@ class Account:
             "optimizer": type(attached.local_optimizer).__name__,
             "strategy": self.name,
             **self.totals(),
-            "coding_seconds": world.traffic.coding_seconds,
+            "coding_seconds": world.traffic.coding_seconds - self.clock.compiling_seconds,
+            "compiling_seconds": self.clock.compiling_seconds,
         }
         non_finite_steps = attached.strategy.context.validity.non_finite
         if non_finite_steps:

@@ -46,9 +46,14 @@ class RunClock:
         sent = self._traffic.wire_bytes
         return 1 - self._bytes_before / sent if sent > self._bytes_before else 1.0
 
+    @property
+    def compiling_seconds(self) -> float:
+        """The part of this start's waiting for the lanes' jobs in which those have compiled their kernels."""
+        return min(compiling.seconds - self._compiled_before, self._traffic.coding_seconds - self._coding_before)
+
     def exchange_times(self, steps: int) -> ExchangeTimes:
         """Returns the times of this start of the run alone, in which it has made so many ``steps``."""
-        coding_seconds = self._traffic.coding_seconds - self._coding_before - (compiling.seconds - self._compiled_before)
+        coding_seconds = self._traffic.coding_seconds - self._coding_before - self.compiling_seconds
         return ExchangeTimes(
             steps, self.seconds - self._seconds_before, coding_seconds, self._traffic.compression.sending_seconds()
         )

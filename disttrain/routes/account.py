@@ -49,6 +49,7 @@ class RouteAccount:
         self._program: ProgramTraffic | None = None
         self._undo = ExitStack()
         self._passes = 0
+        self._compiled_before = compiling.seconds
         self._started = time.perf_counter()
         self._stepped_at: float | None = self._started
 
@@ -109,6 +110,7 @@ class RouteAccount:
         """Runs before each forward pass with gradients. The first starts the clock, and the count of the program's bytes."""
         if not self._passes:
             self._started = time.perf_counter()
+            self._compiled_before = compiling.seconds
             self._undo.enter_context(self.counting())
             self.traffic.forget_waiting(0.0)
         self._passes += 1
@@ -129,7 +131,8 @@ class RouteAccount:
         traffic.count_stalls()
         seconds = max(0.0, (self._stepped_at or time.perf_counter()) - self._started)
         passes = self._passes // max(1, sum(each.cast_bytes > 0 for each in self._baselines))  # of one model
-        times = ExchangeTimes(passes, seconds, traffic.coding_seconds - compiling.seconds, traffic.compression.sending_seconds())
+        compiled = min(compiling.seconds - self._compiled_before, traffic.coding_seconds)  # the lanes' jobs compile
+        times = ExchangeTimes(passes, seconds, traffic.coding_seconds - compiled, traffic.compression.sending_seconds())
         return {
             "strategy": self._strategy,
             "steps": self.steps,
@@ -137,7 +140,8 @@ class RouteAccount:
             "wire_bytes": traffic.wire_bytes,
             "host_bytes": traffic.host_bytes if traffic.spans_hosts else None,
             "exposed_seconds": traffic.exposed_seconds if self.has_exchanged else None,
-            "coding_seconds": traffic.coding_seconds,
+            "coding_seconds": times.coding_seconds,
+            "compiling_seconds": compiled,
         } | self.gain(self.baseline, times)
 
     def closing_lines(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 import os
 import re
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,10 +16,10 @@ from torch.nn.parallel import DistributedDataParallel
 import disttrain
 from disttrain.core.summary import network_lines
 from disttrain.programs.trainers.sharded_trainers import mesh_inside_hosts
-from disttrain.routes.account import ExchangeTimes, advice_entries
+from disttrain.routes.account import ExchangeTimes, RouteAccount, advice_entries
 from disttrain.routes.base import BaselineTraffic
 from disttrain.worlds.process.sharding import hybrid_mesh
-from disttrain.worlds.traffic import KIND, CompressionTime
+from disttrain.worlds.traffic import KIND, CompressionTime, compiling
 from tests.driver.loops import logged
 from tests.programs.unedited.attached import under_attach
 from tests.sockets import bytes_leaving_the_host, bytes_sent, bytes_sent_at_the_end
@@ -231,3 +232,15 @@ def test_the_links_time_leaves_out_the_waits_for_a_late_worker(monkeypatch):
             now += seconds
         coding.within(now, 0.0)
     assert coding.sending_seconds() == 10 * 1.0 + 10 * 0.25
+
+
+def test_compiling_does_not_count_as_compressing():
+    account = RouteAccount("quantized")
+    with patch.object(compiling, "seconds", 5.0):  # before the first pass
+        account.before_pass()
+        compiling.seconds += 30.0
+        account.traffic.exposed_seconds, account.traffic.coding_seconds = 50.0, 40.0
+        summary = account.summary() | {"seconds": 100.0, "exposed_seconds": 50.0}
+    assert "waiting          10.0% of the time for the network, 10.0% for compressing, and 30.0% for compiling" in network_lines(
+        summary
+    )
