@@ -9,6 +9,7 @@ Begin with `steps.py`, which leads from each version of a stored format to the n
     strategy_states.py     states that only the running strategy can lay out, with whole_rounds.py and complex_vectors.py
     relayed_states.py      the same for the processes of a sharded host, which convert theirs together
     group_shards.py        the files of a group's members under inner=fsdp, which are one sharded worker now
+    shard_tiles.py         a full shard's error feedback in other tiles, and with shard_groups.py in other groups
     trainer_groups.py      the groups of an optimizer that has replaced a Trainer's
     preparation_1.py       an unfinished folder of tokens
     references.py          the reference of a preference run, as version 0.1 loaded it

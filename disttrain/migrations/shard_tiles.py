@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from disttrain.compression.feedback.states import is_expendable
+from disttrain.compression.messages.shards import Message
 from disttrain.compression.messages.stacks import ROW, Stack
 from disttrain.routes.shard_exchange.gradients import GradientBucket
 
@@ -21,23 +22,23 @@ def in_todays_tiles(
     shapes = {kind: state.shape for kind, state in earlier.states.items()}
     if earlier.messages == bucket.messages or shapes != {kind: state.shape for kind, state in saved.items()}:
         return dict(saved)
-    old, new = _stacks_of(earlier), _stacks_of(bucket)
+    old, new = stacks_of(earlier.messages), stacks_of(bucket.messages)
     states = {}
     for kind, state in saved.items():
         if is_expendable(kind):
             states[kind] = bucket.states[kind]
         elif state.is_floating_point():
-            states[kind] = _moved(state, old, new, sum(shard.numel for shard in bucket.shards))
+            states[kind] = moved(state, old, new, sum(shard.numel for shard in bucket.shards))
         else:  # the count of exchanges
             states[kind] = state
     return states
 
 
-def _stacks_of(bucket: GradientBucket) -> list[Stack]:
-    return [each.stacks[0] for message in bucket.messages for each in message]
+def stacks_of(messages: Sequence[Message]) -> list[Stack]:
+    return [each.stacks[0] for message in messages for each in message]
 
 
-def _moved(state: Tensor, old: Sequence[Stack], new: Sequence[Stack], entries: int) -> Tensor:
+def moved(state: Tensor, old: Sequence[Stack], new: Sequence[Stack], entries: int) -> Tensor:
     rows = {ROW.name: state.new_zeros(len(state), entries)}
     for stack, values in zip(old, state.split([stack.numel for stack in old], dim=1), strict=True):
         stack.write(rows, values)

@@ -263,7 +263,10 @@ class FullShard:
         """Restores :meth:`state`. Without a state for these processes, error feedback begins anew."""
         self._gradients.clear()
         self._deferring.clear()
-        self._restored = {name: state.to("cpu", copy=True) for name, state in saved.items() if name.endswith(self._process)}
+        kept = {name: state for name, state in saved.items() if name.endswith(self._process)}
+        if len(kept) < len(saved):
+            kept |= migration("shard_groups").of_other_groups(saved, self.world)
+        self._restored = {name: state.to("cpu", copy=True) for name, state in kept.items()}
         if len(self._restored) < len(saved):
             self.log_once("note: the processes have changed since the checkpoint, so error feedback begins anew")
 
@@ -285,6 +288,8 @@ class FullShard:
         saved = self._pop_saved(f" for {place}")
         if of_0_5 := self._pop_saved(f" of {place}"):
             saved = migration("shard_tiles").in_todays_tiles(of_0_5, bucket, new_bucket)
+        elif self._restored and not saved:
+            saved = migration("shard_groups").in_todays_groups(self._restored, bucket, self, self._gradient_config)
         if {kind: state.shape for kind, state in saved.items()} == {kind: state.shape for kind, state in live.items()}:
             copy_each_(list(live.values()), [saved[kind] for kind in live])
         elif saved:

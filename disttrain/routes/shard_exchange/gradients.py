@@ -81,8 +81,7 @@ class GradientBucket:
         self._warmup_steps: int = getattr(config, "warmup_steps", 0)
         self._columns = dict(zip((shard.name for shard in self.shards), _slices_of(self.shards), strict=True))
         self._numel = sum(shard.numel for shard in self.shards)
-        ranges = tuple(tuple(ShardRange.of(*each) for each in zip(row, _offsets_of(row), strict=True)) for row in rows)
-        self.messages = plan(ranges, config.compressor, fits_shards)
+        self.messages = plan(tuple(map(ranges_of, rows)), config.compressor, fits_shards)
         self._params = _params_of(self.messages)
         params = tuple(param for message in self._params for param in message)
         self._mean = _MeanOverHosts(config, hosts)
@@ -189,6 +188,10 @@ class GradientBucket:
 
     def has_all(self, shards: Collection[object]) -> bool:
         return set(shards) <= set(self.shards)
+
+
+def ranges_of(row: RowOfShards) -> tuple[ShardRange, ...]:
+    return tuple(ShardRange.of(*each) for each in zip(row, _offsets_of(row), strict=True))
 
 
 def _offsets_of(row: RowOfShards) -> list[int]:
