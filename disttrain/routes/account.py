@@ -69,6 +69,7 @@ class RouteAccount:
     def baseline(self) -> BaselineTraffic:
         """The sum over all routes."""
         counted = [each for each in self._baselines if each.num_bytes] or self._baselines
+        counted = [each.times(each.copies) for each in counted]
         names = {each.name for each in counted}
         return BaselineTraffic(
             name=names.pop() if len(names) == 1 else "the program",

@@ -37,6 +37,8 @@ class RouteSetup:
     """A strategy that a driver has begun, among workers that each have a model. Without one, the route begins the ``config``."""
     precision: str | None = None
     """The precision of a config's autocast."""
+    copies: float = 1.0
+    """The number of a library's process groups that send alike from each host, such as the rows of a mesh."""
 
     @classmethod
     def of(cls, strategy: Strategy) -> "RouteSetup":
@@ -52,6 +54,8 @@ class BaselineTraffic:
     num_bytes: int = 0
     cast_bytes: int = 0
     """The bytes of ``ddp_cast``. While they are 0, no gradients have passed the route, and the run reports no gain."""
+    copies: float = 1.0
+    """Scales both counters to the host's, as in :class:`RouteSetup`."""
 
     def times(self, factor: float) -> "BaselineTraffic":
         return replace(self, num_bytes=round(self.num_bytes * factor), cast_bytes=round(self.cast_bytes * factor))
@@ -66,9 +70,11 @@ class Route:
 
     Attributes:
         baseline: the route adds to it what each collective that it replaces would have sent. None: it replaces none.
+        nearby: the processes of this host, if neither the ``world`` nor the launcher's variables show them.
     """
 
     baseline: BaselineTraffic | None = None
+    nearby: frozenset[int] = frozenset()
 
     def __init__(self, world: World, undo: ExitStack | None = None) -> None:
         self.world = world
@@ -103,7 +109,7 @@ class Route:
 
     def program_traffic(self) -> ProgramTraffic:
         """Returns a counter for the collectives that pass this route by, and cross the same link."""
-        return ProgramTraffic(self.world.traffic, ranks_nearby(self.world), self.world.shard_group.size)
+        return ProgramTraffic(self.world.traffic, self.nearby or ranks_nearby(self.world), self.world.shard_group.size)
 
     def report_steps(self, before_pass: Callable[[], None], after_step: Callable[[], None]) -> None:
         """Takes two callbacks of the account. Only a library that makes the optimizer's steps itself calls them."""

@@ -24,6 +24,7 @@ def connect(group: ProcessGroup | None, device: torch.device, setup: RouteSetup)
     prepare_gloo(group)
     world = TorchWorld(group, traffic=traffic, device=exchange_device(device))
     seed = handshake_for_attach(world, None, setup.config, steps=None, seed=setup.seed)
+    world.hosts = world.hosts._replace(copies=setup.copies)
     traffic.spans_hosts |= spans_hosts  # an earlier group may span hosts, even if this one does not
     with users_mistakes(f"strategy {setup.config.name}: "):
         setup.config.check_world(world.size)

@@ -2,13 +2,18 @@
 
 A worker counts for its whole host, by the collective's formula, so the count needs no message. Every ``World`` and every ``Lane``
 has its ``hosts``.
+
+If the ranks of a host are scattered, an *order* lists the ranks group after group. None stands for the ranks' own order.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
-from itertools import groupby, pairwise
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from itertools import chain, groupby, pairwise
 from math import gcd
 from typing import NamedTuple
+
+IN_PLACE = "rank in place "
+"""Begins the keys under which a checkpoint stores an order."""
 
 
 class Hosts(NamedTuple):
@@ -39,6 +44,11 @@ class Hosts(NamedTuple):
         return len(set(self.numbers)) > 1
 
     @property
+    def are_scattered(self) -> bool:
+        """Whether the ranks of any host are not consecutive."""
+        return len(list(groupby(self.numbers))) > len(set(self.numbers))
+
+    @property
     def workers_here(self) -> int:
         return self.numbers.count(self.own)
 
@@ -65,6 +75,23 @@ class Hosts(NamedTuple):
         if self.group_size % group_size == 0 or self.group_size_in_any_order % group_size:
             return None
         return sorted(range(len(self.numbers)), key=self.numbers.__getitem__)
+
+    @property
+    def group_size_in_turn(self) -> int:
+        """The size of the largest groups that are consecutive, or that :meth:`ranks_in_turn` finds."""
+        size = self.group_size_in_any_order
+        return size if self.ranks_in_turn(size) else self.group_size
+
+    def ranks_in_turn(self, group_size: int) -> list[int] | None:
+        """Like :meth:`ranks_by_host`, but None unless each group has the same number in all lanes across the groups.
+
+        That holds if a launcher deals the ranks to the hosts in turn, as ``srun -m cyclic`` and ``mpirun --map-by node`` do.
+        """
+        by_host = self.ranks_by_host(group_size)
+        if by_host is None:
+            return None
+        order = list(chain.from_iterable(sorted(groups_in(by_host, group_size))))
+        return order if order == as_lanes_number(order, group_size) else None
 
     @property
     def crowding(self) -> float:
@@ -100,3 +127,24 @@ class Hosts(NamedTuple):
         """Returns what leaves the host in a broadcast, in which a worker's parent is its number without the highest bit."""
         edges = ((child - 2 ** (child.bit_length() - 1), child) for child in range(1, len(self.numbers)))
         return round(payload_bytes * self.leaving(edges))
+
+
+def groups_in(order: Sequence[int], group_size: int) -> list[list[int]]:
+    return [list(order[first : first + group_size]) for first in range(0, len(order), group_size)]
+
+
+def as_lanes_number(order: Sequence[int], group_size: int) -> list[int]:
+    """Sorts the workers that have the same local rank, as their lane across the groups does."""
+    lanes = [sorted(order[local_rank::group_size]) for local_rank in range(group_size)]
+    return list(chain.from_iterable(zip(*lanes, strict=True)))
+
+
+def stored_order(order: Sequence[int] | None) -> dict[str, int]:
+    """Returns an order as entries of a strategy's arrangement."""
+    return {f"{IN_PLACE}{place}": rank for place, rank in enumerate(order or ())}
+
+
+def order_in(arrangement: Mapping[str, int]) -> list[int] | None:
+    """The reverse of :func:`stored_order`."""
+    places = range(sum(key.startswith(IN_PLACE) for key in arrangement))
+    return [arrangement[f"{IN_PLACE}{place}"] for place in places] or None

@@ -53,13 +53,13 @@ def mesh_inside_hosts(device_type: str, reason: str) -> Any:
     find_hosts(everybody, None, {})
     if not everybody.hosts.are_several:
         return None
-    size = everybody.hosts.group_size
+    size = everybody.hosts.group_size_in_any_order
     if logs_for_host(everybody):
         processes = "1 process" if size == 1 else f"{size} processes"
         logger.info(f"the model is sharded over {processes} inside a host, and not over all hosts, because {reason}. So each "
                     f"process needs {everybody.size // size} times the memory for weights, gradients and the optimizer's "
                     "state")  # fmt: skip
-    mesh = hybrid_mesh(torch.device(device_type), size)
+    mesh = hybrid_mesh(torch.device(device_type), size, everybody.hosts.ranks_by_host(size))
     replacing_meshes.append(mesh)
     return mesh
 

@@ -66,6 +66,8 @@ class ShardedProcess(WorkerProcess):
         return_freed_memory()
         everybody = self._everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
+        if everybody.hosts.are_scattered:  # then a local rank does not lead to its host's first process
+            hosts = list(everybody.hosts.numbers)
         refuse_other_settings(everybody, config)
         self._device = everybody.device = choose_device(launch.device, everybody, own)
         are_one = bool(info.meeting_point) or isinstance(config.workers_strategy, DDPConfig)

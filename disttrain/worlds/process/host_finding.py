@@ -49,8 +49,13 @@ def ranks_by_the_launcher() -> frozenset[int]:
     return frozenset(range(first, first + int(size)))
 
 
-def find_hosts(world: TorchWorld, local_rank: int | None, metadata: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Tells the ``world`` its hosts, and returns every worker's ``metadata`` with its ``host``. All workers must call it."""
+def find_hosts(
+    world: TorchWorld, local_rank: int | None, metadata: Mapping[str, Any], is_quiet: bool = False
+) -> list[dict[str, Any]]:
+    """Tells the ``world`` its hosts, and returns every worker's ``metadata`` with its ``host``. All workers must call it.
+
+    With ``is_quiet``, it leaves it to a later handshake to say what it assumes.
+    """
     local_rank = launchers_local_rank() if local_rank is None or os.environ.get(EMULATED_HOSTS) else local_rank
     place = {"kernel": "", "network": "", "local_rank": local_rank, "agent": None}
     if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" and not os.environ.get(EMULATED_HOSTS):
@@ -59,7 +64,7 @@ def find_hosts(world: TorchWorld, local_rank: int | None, metadata: Mapping[str,
         place |= {"kernel": Path("/proc/sys/kernel/random/boot_id").read_text(), "network": os.readlink("/proc/self/ns/net")}
     everybody = world.exchange_metadata({"host": socket.gethostname(), **metadata, "place": place})
     world.note_hosts(list(_hosts_of(everybody)))
-    if local_rank is None and world.rank == 0:
+    if local_rank is None and world.rank == 0 and not is_quiet:
         _say_what_is_assumed([each["place"]["kernel"] for each in everybody], world.hosts.sizes)
     return everybody
 

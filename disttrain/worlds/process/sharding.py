@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.hosts import groups_in
 from disttrain.worlds.process.network import listen_on
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import launcher_rendezvous
@@ -80,8 +81,14 @@ def bound_mesh(device: torch.device, timeout: timedelta) -> Any:
     return init_device_mesh(device.type, (info.world_size,))
 
 
-def hybrid_mesh(device: torch.device, host_size: int) -> Any:
-    """Returns a mesh of all processes as a script would make it, with a row for each host. They must be connected."""
-    from torch.distributed.device_mesh import init_device_mesh
+def hybrid_mesh(device: torch.device, host_size: int, order: Sequence[int] | None = None) -> Any:
+    """Returns a mesh of all processes as a script would make it, with a row for each host. They must be connected.
 
-    return init_device_mesh(device.type, (dist.get_world_size() // host_size, host_size), mesh_dim_names=("replicate", "shard"))
+    An ``order`` lists the ranks host after host.
+    """
+    from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+    names = ("replicate", "shard")
+    if order:
+        return DeviceMesh(device.type, groups_in(order, host_size), mesh_dim_names=names)
+    return init_device_mesh(device.type, (dist.get_world_size() // host_size, host_size), mesh_dim_names=names)
