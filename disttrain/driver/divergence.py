@@ -17,8 +17,10 @@ SPOILED_WEIGHT = 1e4
 def warn_of_non_finite_gradients(strategy: Strategy, step: int) -> None:
     """Names this worker, or else its group: a group's gradients are a mean, which does not show whose fault it is."""
     world = strategy.world
-    size = rounds_of(strategy).group_size
-    who = world.own_label if size == 1 else f"the group of the workers {world.rank} to {world.rank + size - 1}"
-    if world.rank % size == 0:
+    rounds = rounds_of(strategy)
+    group = rounds.group_of(world.rank)
+    members = ", ".join(map(str, group)) if rounds.rank_order else f"{group[0]} to {group[-1]}"
+    who = world.own_label if len(group) == 1 else f"the group of the workers {members}"
+    if world.rank == group[0]:
         logger.warning(f"step {step}: the gradients of {who} are not finite, so it leaves out this step; the closing lines count "
                        "such steps. Look for NaN in its data")  # fmt: skip

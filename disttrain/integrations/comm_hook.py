@@ -94,7 +94,7 @@ class CommHookState:
             here = "worker {} of {}".format(*self._worker())
             raise ValueError(f"the state is of {there}, and this is {here}: let every worker save its own, or load none")
         size = saved["arrangement"].get("group_size", 1)
-        if strategy.local and size != self._arrangement().get("group_size", 1):
+        if strategy.local and getattr(strategy.config, "group_size", None) not in (None, size):
             raise ValueError(f"the state is of other groups of workers: give group_size={size}, or load none")
         if not strategy.local or saved["arrangement"] == self._arrangement():
             restore_states(strategy, saved["strategy"])

@@ -80,8 +80,8 @@ class Compressed(OnlyAveragesGradients, HasStateLayouts, HasStatesByParameter, I
         self._saved_group_size: int | None = None
         self._saved_packing: Packing | None = None
 
-    def arrange(self, group_size: int) -> None:
-        super().arrange(group_size)
+    def arrange(self, group_size: int, order: Sequence[int] | None) -> None:
+        super().arrange(group_size, order)
         self._lay_out_states()
 
     def _lay_out_states(self) -> None:

@@ -50,8 +50,8 @@ class DDPCast(OnlyAveragesGradients, InGroups):
 
     temporary_copies = 3.0
 
-    def arrange(self, group_size: int) -> None:
-        super().arrange(group_size)
+    def arrange(self, group_size: int, order: Sequence[int] | None) -> None:
+        super().arrange(group_size, order)
         self._dtype = DTYPES[self.config.dtype]
         self._by_parts: ByParts | None = None
         group_lanes = self.group_lanes

@@ -4,7 +4,7 @@ A *group* is usually the workers of one host. It first averages its gradients ex
 Each member then averages one part of that mean with the members that have its local rank in the other groups.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from torch import Tensor
 
@@ -13,12 +13,10 @@ from disttrain.strategies.base import Strategy
 from disttrain.strategies.needs import Capability, Need
 from disttrain.strategies.roles import HasArrangement, ReducesInPlace
 from disttrain.worlds.group_lanes import GroupLanes, group_lanes_for
+from disttrain.worlds.hosts import order_in, stored_order
 from disttrain.worlds.world import World
 
-ONLY_CONSECUTIVE = (
-    "note: the ranks of a host are not consecutive, which error feedback needs, so groups of {size} send for themselves. Under "
-    "quantized, a host would send once"
-)
+KEEPS_ITS_RANKS = "note: the groups keep the checkpoint's ranks, and now span hosts; a new run groups the ranks of each host"
 
 
 class InGroups(ReducesInPlace, HasArrangement, Strategy):
@@ -31,23 +29,17 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
     replicated = True
     lockstep = True
     group_lanes: GroupLanes | None = None
-    _takes_any_order = True
 
     def begin(self, x: Tensor, layout: Layout, world: World, seed: int = 0) -> None:
         super().begin(x, layout, world, seed)
         if self.group_lanes is not None:  # widen() begins again, with the same groups
-            self.arrange(self.group_size)
+            self.arrange(self.group_size, self._order)
             return
-        self.arrange(self.config.group_size or world.hosts.group_size_in_any_order)
-        if world.hosts.ranks_by_host(self.group_size) and self.local:
-            # A worker's saved errors are those of its part, so the part must follow from its rank alone.
-            self._takes_any_order = False
-            self.arrange(self.config.group_size or world.hosts.group_size)
-            self.context.notify(ONLY_CONSECUTIVE.format(size=self.group_size))
+        size = self.config.group_size or world.hosts.group_size_in_any_order
+        self.arrange(size, world.hosts.ranks_by_host(size))
 
-    def arrange(self, group_size: int) -> None:
-        """Creates the groups' lanes. A subclass then lays out its state."""
-        order = self.world.hosts.ranks_by_host(group_size) if self._takes_any_order else None
+    def arrange(self, group_size: int, order: Sequence[int] | None) -> None:
+        """Creates the lanes of groups that are consecutive in an ``order`` of the ranks. A subclass then lays out its state."""
         self.group_lanes = group_lanes_for(self.world, group_size, order)
 
     @property
@@ -55,13 +47,18 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
         return 1 if self.group_lanes is None else self.group_lanes.num_parts
 
     @property
+    def _order(self) -> Sequence[int] | None:
+        return None if self.group_lanes is None else self.group_lanes.order
+
+    @property
     def arrangement(self) -> dict[str, int]:
-        return {"group_size": self.group_size}
+        return {"group_size": self.group_size} | stored_order(self._order if self.local else None)
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
         """Goes back to the groups of a checkpoint, unless the user has set ``group_size``. Earlier releases had no groups.
 
         The saved size must divide the number of workers. If that number has changed, no group may span two hosts either.
+        Otherwise each worker gets its earlier place in its group, because its errors are those of that place's part.
         """
         size = saved.get("group_size", 1)
         world = self.world
@@ -69,10 +66,14 @@ class InGroups(ReducesInPlace, HasArrangement, Strategy):
         if has_same_workers or not world.hosts.are_several:
             fits = world.size % size == 0
         else:
-            fits = world.hosts.group_size % size == 0
+            fits = world.hosts.group_size_in_any_order % size == 0
+        order = order_in(saved) if has_same_workers and self.local else world.hosts.ranks_by_host(size)
         if size != self.group_size and self.config.group_size is None and fits:
             self.context.notify(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run uses {self.group_size}")
-            self.arrange(size)
+            self.arrange(size, order)
+        elif size == self.group_size > 1 and order != self._order:
+            self.context.notify(KEEPS_ITS_RANKS)
+            self.arrange(size, order)
 
     @property
     def groups_text(self) -> str:

@@ -42,8 +42,16 @@ class Rounds(ABC):
     period: int
     group_size: int = 1
     """The number of workers that train as one replica. It must divide the number of all workers."""
+    rank_order: Sequence[int] | None = None
+    """The ranks, group after group; None if each group's are consecutive."""
     optional_state: ClassVar[tuple[str, ...]] = ()
     """Entries of ``shared`` that a saved state may have or lack, depending on the optimizer that has begun its run."""
+
+    def group_of(self, rank: int) -> Sequence[int]:
+        """Returns the ranks that train as one replica with ``rank``."""
+        order = self.rank_order or range(rank + self.group_size)
+        first = order.index(rank) // self.group_size * self.group_size
+        return order[first : first + self.group_size]
 
     @property
     def idle_state(self) -> Collection[str]:

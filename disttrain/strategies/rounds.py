@@ -17,9 +17,11 @@ from torch.optim import Optimizer
 from disttrain.core.parameters import Layout
 from disttrain.core.versions import EARLIER_DEFAULTS, migration
 from disttrain.strategies.base import Strategy, StrategyConfig
+from disttrain.strategies.in_groups import KEEPS_ITS_RANKS
 from disttrain.strategies.pending import Pending
 from disttrain.strategies.roles import HasArrangement, Rounds, rounds_of
 from disttrain.worlds.host_world import HostWorld
+from disttrain.worlds.hosts import order_in, stored_order
 from disttrain.worlds.world import InFlight, Lane, World
 
 
@@ -29,7 +31,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
     Losses and stop requests are averaged in the background, on a lane of their own.
 
     :meth:`begin` runs again when more parameters are trained, or a checkpoint has other groups. Only its first call chooses the
-    groups' size.
+    groups.
 
     Attributes:
         groups: the world of the groups, each of which trains as one worker; None if every worker trains alone. If the config
@@ -48,6 +50,9 @@ class InRounds(HasArrangement, Rounds, Strategy):
         self._steps = torch.zeros(1, 1, dtype=torch.int64, device="cpu")  # a tensor, so that subclasses can save it as state
         if self._is_group_size_open and not self._has_begun:
             self._choose_group_size(world)
+        # An optimizer that is sharded inside a group could not follow a checkpoint into other groups.
+        if getattr(self.config, "inner", "ddp") == "ddp" and not self._has_begun:
+            self.rank_order = world.hosts.ranks_in_turn(self.group_size)
         self._has_begun = True
         self._make_groups(world)
 
@@ -73,15 +78,15 @@ class InRounds(HasArrangement, Rounds, Strategy):
     def _choose_group_size(self, world: World) -> None:
         """Makes each host a group, if the driver can average its workers' gradients."""
         may_group = self.context.may_average_gradients and not self.context.has_sparse_gradients
-        self.group_size = world.hosts.group_size if may_group else 1
+        self.group_size = world.hosts.group_size_in_turn if may_group else 1
         if self.group_size > 1:
             self.averages_gradients = True
 
     def _make_groups(self, world: World) -> None:
         if self.group_size == 1:
             self.groups = None
-        elif self.groups is None or self.groups.group_size != self.group_size:
-            self.groups = HostWorld(world, self.group_size)
+        elif self.groups is None or (self.groups.group_size, self.groups.order) != (self.group_size, self.rank_order):
+            self.groups = HostWorld(world, self.group_size, self.rank_order)
 
     @property
     def _is_group_size_open(self) -> bool:
@@ -95,7 +100,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
 
     @property
     def equal_workers(self) -> int:
-        return self.group_size
+        return 1 if self.rank_order else self.group_size
 
     @property
     def gradient_lanes(self) -> Sequence[Lane]:
@@ -109,7 +114,7 @@ class InRounds(HasArrangement, Rounds, Strategy):
         ``by_parts`` marks a state that is divided among a group's workers. The driver converts older states, which lack it.
         """
         earlier = {EARLIER_DEFAULTS: 1} if self._has_earlier_defaults else {}
-        return {"group_size": self.group_size, "by_parts": 1} | earlier
+        return {"group_size": self.group_size, "by_parts": 1} | stored_order(self.rank_order) | earlier
 
     def rearrange(self, saved: Mapping[str, int]) -> None:
         if saved.get(EARLIER_DEFAULTS) and not self._has_earlier_defaults:
@@ -122,13 +127,17 @@ class InRounds(HasArrangement, Rounds, Strategy):
         size = saved.get("group_size", 1)
         num_workers = self.world.size
         has_same_workers = saved.get("workers", num_workers) == num_workers
-        if size == self.group_size or not (self._is_group_size_open and has_same_workers):
+        order = order_in(saved)
+        may_have_its_size = self._is_group_size_open or size == self.group_size
+        if (size, order) == (self.group_size, self.rank_order) or not (may_have_its_size and has_same_workers):
             return
         if not self.averages_gradients:
             self.context.notify(f"note: the checkpoint has groups of {size} workers; from now on, each trains by itself")
             return
-        self.context.notify(f"note: strategy.group_size stays {size}, as in the checkpoint; a new run uses {self.group_size}")
+        keeps_its_size = f"note: strategy.group_size stays {size}, as in the checkpoint; a new run uses {self.group_size}"
+        self.context.notify(KEEPS_ITS_RANKS if size == self.group_size else keeps_its_size)
         self.group_size = size
+        self.rank_order = order
         self.begin(self.x, self.layout, self.world, self.seed)
 
     # --- rounds ------------------------------------------------------------------------------------------------------

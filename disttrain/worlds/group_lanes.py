@@ -32,9 +32,13 @@ class GroupLanes:
         num_parts: the number of parts into which a process cuts its gradients: ``size``, or 1 if FSDP has cut them already.
         inside: for each group in this process, the lane of its members. It is empty if every worker sends alone.
         across: for each local rank in this process, the lane to the other groups.
+        order: the ranks, group after group; None if each group's are consecutive.
     """
 
-    def __init__(self, inside: Sequence[Lane], across: Sequence[Lane], num_parts: int) -> None:
+    def __init__(
+        self, inside: Sequence[Lane], across: Sequence[Lane], num_parts: int, order: Sequence[int] | None = None
+    ) -> None:
+        self.order = order
         self.inside = [lane for lane in inside if len(lane.rows)]
         self.across = {local_rank: lane for local_rank, lane in enumerate(across) if len(lane.rows)}
         self.size = inside[0].size if inside else 1
@@ -107,7 +111,7 @@ def in_groups(world: World, group_size: int, in_step: bool, order: Sequence[int]
     check_division(world.size, group_size)
     inside = lanes_inside(world, group_size, "steps", True, order)
     across = lanes_across(world, group_size, "steps" if in_step else "rounds", in_step, order)
-    return GroupLanes(inside, across, num_parts=group_size)
+    return GroupLanes(inside, across, group_size, order)
 
 
 def lanes_across(world: World, group_size: int, name: str, in_step: bool, order: Sequence[int] | None = None) -> list[Lane]:

@@ -5,7 +5,8 @@ part of what the host exchanges after a round, to the workers that have the same
 These messages take gloo, each by a connection of its own, so they may be late without blocking a GPU. The parts of a result are
 joined inside the host by nccl, and therefore in the loop's thread.
 
-Any group of consecutive workers may stand for a host. Its lanes run inside a host, or across the hosts at one local rank.
+Any group of workers may stand for a host, if it is consecutive in an order of `Hosts.ranks_in_turn`. Its lanes run inside a host,
+or across the hosts at one local rank.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,13 +29,15 @@ class HostWorld(World):
     in a job of one of the ``world``'s lanes.
     """
 
-    def __init__(self, world: World, group_size: int) -> None:
-        self.group_lanes = in_groups(world, group_size, in_step=False)
+    def __init__(self, world: World, group_size: int, order: Sequence[int] | None = None) -> None:
+        self.group_lanes = in_groups(world, group_size, in_step=False, order=order)
         self.group_size = group_size
+        self.order = order
         self.local_ranks = range(min(self.group_lanes.across), max(self.group_lanes.across) + 1)
         self._across = list(self.group_lanes.across.values())
         # over_parts() may run in a job, so it needs a lane of its own. A lane has rows only in its members' processes.
-        self._for_sums = next(lane for lane in lanes_inside(world, group_size, "sums", in_step=False) if len(lane.rows))
+        for_sums = lanes_inside(world, group_size, "sums", in_step=False, order=order)
+        self._for_sums = next(lane for lane in for_sums if len(lane.rows))
         self._for_sums.traffic = Traffic()  # not counted with the rest, because a simulation sends nothing there
         first = self._across[0]  # each of these lanes has one worker of every host, so its ranks number the hosts
         self.size = first.size

@@ -218,12 +218,15 @@ class World(ABC):
         """Returns the ``metadata`` of the worker that has begun an elastic run. Other runs return this worker's own."""
         return self.exchange_metadata(metadata)[0] if self.elastic else metadata
 
-    def weigh(self, work: Tensor | None, group_size: int = 1) -> Weights:
-        """Gathers the workers' ``work [L]``, before an all-reduce that cannot carry it. See :meth:`Weights.of`."""
+    def weigh(self, work: Tensor | None, group_size: int = 1, order: Sequence[int] | None = None) -> Weights:
+        """Gathers the workers' ``work [L]``, before an all-reduce that cannot carry it. See :meth:`Weights.of`.
+
+        An ``order`` lists the ranks group after group.
+        """
         if work is None:
             return Weights(self.size // group_size)
-        everybodys = self.gather(work.to("cpu", torch.float64)[:, None])
-        return Weights.of(everybodys.flatten().tolist(), group_size)
+        everybodys = self.gather(work.to("cpu", torch.float64)[:, None]).flatten().tolist()
+        return Weights.of([everybodys[rank] for rank in order] if order else everybodys, group_size)
 
     def everybody(self, weights: Weights) -> Attendance:
         """Returns the attendance of an exchange that has left out nobody."""

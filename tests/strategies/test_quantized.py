@@ -55,7 +55,7 @@ def test_four_bits_have_no_state(settings):
 def test_with_other_workers_a_compact_error_begins_anew_and_the_run_says_so(workers, group_size):
     old, new = engine_of(QuantizedConfig(bits=2, group_size=2), 4), engine_of(QuantizedConfig(bits=2), workers)
     old.step(gradients_for(old, 0))
-    new.strategy.arrange(group_size)
+    new.strategy.arrange(group_size, None)
     new.strategy._saved_group_size = 2
     with logged() as lines:
         new.strategy.adopt([{name: state[:1] for name, state in old.strategy.local.items()}] * 4)

@@ -66,7 +66,7 @@ def replicated_on(world, names, settings):
     model = DistributedDataParallel(Model(256))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     inputs = torch.randn(8, INPUTS, generator=torch.Generator().manual_seed(world.rank))
-    with on_hosts(names), patch.object(logger, "handle") as handle:
+    with on_hosts(names):
         exchange = disttrain.attach(model, optimizer, **settings)
         for step in range(4):
             if step == 2:
@@ -76,8 +76,7 @@ def replicated_on(world, names, settings):
             optimizer.zero_grad()
         sent = bytes_leaving_the_host(names) - before
         exchange.finish()
-    said = " ".join(call.args[0].getMessage() for call in handle.call_args_list)
-    return sent, torch.cat([each.detach().flatten() for each in model.parameters()]), said
+    return sent, torch.cat([each.detach().flatten() for each in model.parameters()])
 
 
 @pytest.mark.parametrize("names", ["abab", "abba"])
@@ -85,14 +84,10 @@ def test_a_full_shard_sends_as_little_if_the_ranks_of_a_host_are_not_consecutive
     assert workers(4, sharded_on, names)[0] == pytest.approx(workers(4, sharded_on, "aabb")[0], rel=0.05)
 
 
-@pytest.mark.parametrize("strategy", ["quantized", "ddp_cast"])
+@pytest.mark.parametrize("strategy", ["quantized", "ddp_cast", "ef21", "econtrol"])
 def test_ddp_sends_as_little_if_the_ranks_of_a_host_are_not_consecutive(workers, strategy):
-    sent, weights, _ = workers(4, replicated_on, "aabb", {"strategy": strategy})[0]
+    sent, weights = workers(4, replicated_on, "aabb", {"strategy": strategy})[0]
     everybody = workers(4, replicated_on, "abba", {"strategy": strategy})
     assert everybody[0][0] == pytest.approx(sent, rel=0.02)
-    assert all(torch.equal(theirs, everybody[0][1]) for _, theirs, _ in everybody)
+    assert all(torch.equal(theirs, everybody[0][1]) for _, theirs in everybody)
     torch.testing.assert_close(everybody[0][1], weights, atol=5e-3, rtol=0)
-
-
-def test_ddps_error_feedback_keeps_consecutive_groups_and_says_so(workers):
-    assert "so groups of 1 send for themselves" in workers(4, replicated_on, "abab", {"strategy": "ef21"})[0][2]

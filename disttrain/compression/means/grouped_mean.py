@@ -235,7 +235,7 @@ class GroupedMean(GradientMean):
         return {f"{kind}.{index}": state for index, mean in means for kind, state in mean.states.items()}
 
     def adopt(self, saved: Sequence[Mapping[str, Tensor]]) -> None:
-        """Resumes with another number of groups, but the same stacks. ``saved`` has each earlier worker's states, by rank."""
+        """Resumes with another number of groups, but the same stacks. ``saved`` has the workers' states, group by group."""
         for local_rank, mean in self.means.items():
             peers = [without_index(each) for each in saved[local_rank :: self._group_lanes.size]]
             for kind in mean.memory.now.keys() - set(mean.local_kinds):  # these are equal among the peers

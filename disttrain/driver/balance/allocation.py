@@ -22,6 +22,7 @@ from torch import Tensor
 
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
+from disttrain.worlds.hosts import groups_in
 
 Change: TypeAlias = tuple[int, tuple[int, ...]]
 """A step, counted from 1, and a number for each worker from then on."""
@@ -227,14 +228,14 @@ def divide_up(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)
 
 
-def gradient_weights(sizes: Sequence[float], group_size: int) -> list[float]:
+def gradient_weights(sizes: Sequence[float], group_size: int, order: Sequence[int] | None = None) -> list[float]:
     """Returns the factors that turn the mean of gradients inside each group into that of the group's whole batch.
 
-    ``sizes`` are the workers' numbers of samples.
+    ``sizes`` are the workers' numbers of samples. An ``order`` lists the ranks group after group.
     """
-    weights = []
-    for first in range(0, len(sizes), group_size):
-        group = sizes[first : first + group_size]
-        total = sum(group)
-        weights += [size * group_size / total if total else 1.0 for size in group]
+    weights = [1.0] * len(sizes)
+    for group in groups_in(order or range(len(sizes)), group_size):
+        if total := sum(sizes[rank] for rank in group):
+            for rank in group:
+                weights[rank] = sizes[rank] * group_size / total
     return weights

@@ -241,7 +241,7 @@ class Balancer:
         sizes = [self.row.of(worker) * importance.get(worker, 1) for worker in range(world.size)]
         rounds = rounds_of(strategy)
         group_size = rounds.group_size if rounds.gradient_lanes else world.size
-        weights = gradient_weights(sizes, group_size)
+        weights = gradient_weights(sizes, group_size, rounds.rank_order)
         strategy.context.gradient_weights = torch.tensor(weights, dtype=torch.float64, device="cpu")[world.positions]
         if any(sizes):
             self.weight = sizes[world.rank] * world.size / sum(sizes)

@@ -15,6 +15,7 @@ from disttrain.optim import MatrixOptimizer
 from disttrain.routes.collectives import TIMED_OR_SILENT, timing
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.roles import rounds_of
+from disttrain.worlds import TorchWorld
 from disttrain.worlds.same_start import logs_for_host
 
 
@@ -60,7 +61,8 @@ class OptimizerTraffic:
 def _check_sharded_matrix_optimizer(optimizer: Optimizer, strategy: Strategy) -> None:
     if not isinstance(optimizer, MatrixOptimizer) or optimizer.sharding is None or strategy.replicated:
         return
-    if optimizer.sharding.host.size > rounds_of(strategy).group_size:
+    host = optimizer.sharding.host
+    if isinstance(host, TorchWorld) and _train_apart(host.group, strategy):
         raise UserError(f"after shard(), {type(optimizer).__name__} needs the same gradients on all workers, and under this "
                         'strategy they train apart: leave out shard(), or use the strategy "ddp" or "quantized"')  # fmt: skip
 
@@ -72,9 +74,22 @@ def _check_distributed_optimizer(optimizer: Any, strategy: Strategy) -> None:
                         '"local_sgd", with period and warmup_steps')  # fmt: skip
     if "ZeroRedundancyOptimizer" not in kinds or strategy.replicated:
         return
-    if dist.get_world_size(optimizer.process_group) > rounds_of(strategy).group_size:
+    if _train_apart(optimizer.process_group, strategy):
         raise UserError("ZeroRedundancyOptimizer needs the same gradients on all workers, and sends the whole model in every "
                         'step: give each worker a plain optimizer, or use the strategy "ddp" or "compressed"')  # fmt: skip
+
+
+def _train_apart(sharers: dist.ProcessGroup | None, strategy: Strategy) -> bool:
+    """Returns whether any of the ``sharers`` of an optimizer's state is outside this worker's group."""
+    world = strategy.world
+    group = rounds_of(strategy).group_of(world.rank)
+    if not isinstance(world, TorchWorld) or len(group) == 1:
+        return dist.get_world_size(sharers) > len(group)
+    return not set(_ranks_of(sharers)) <= {_ranks_of(world.group)[rank] for rank in group}
+
+
+def _ranks_of(group: dist.ProcessGroup | None) -> list[int]:
+    return dist.get_process_group_ranks(group or dist.group.WORLD)
 
 
 def _check_bucket_views(optimizer: Optimizer, weights: ModelWeights) -> None:

@@ -106,12 +106,13 @@ class Chooser:
         hosts = self._world.hosts
         can_compress = self._strategy.averages_gradients and not self._context.has_sparse_gradients
         self._estimates.ways = allowed_ways(may_compress and can_compress, may_delay)
-        senders = Senders(self._world.size // hosts.group_size, hosts.group_size)
+        group_size = hosts.group_size_in_any_order
+        senders = Senders(self._world.size // group_size, group_size)
         if self._peers.shards is not None:
             senders = Senders(self._world.size, shards=self._world.shard_group.size)
         self._estimates.experience.begin(StepModel(self._rounds.whole_layout, self._rounds.x.element_size(), senders))
         crowding = 1.0
-        if self._config.link is None and hosts.group_size > 1:  # in a probe, the workers of a host share its link
+        if self._config.link is None and group_size > 1:  # in a probe, the workers of a host share its link
             crowding = max(hosts._replace(own=host).crowding for host in set(hosts.numbers))
         self._estimates.load = self._estimates.load._replace(crowding_percent=round(100 * crowding))
 

@@ -65,7 +65,7 @@ class ReplicaPeers:
             return self.lane.broadcast(chunk)
         if world.has_nccl and world.device.type == "cuda":  # its chain enters each host once, and DDP has connected it already
             return world.broadcast(chunk.to(world.device))
-        if world.hosts.group_size > 1 and chunk.shape[1] >= world.hosts.group_size:
+        if 1 < world.hosts.group_size_in_turn <= chunk.shape[1]:
             return self._broadcast_by_parts(chunk)
         return self.lane.broadcast(chunk)
 
@@ -84,10 +84,11 @@ class ReplicaPeers:
     def _group_lanes(self) -> GroupLanes:
         """Created at first use, which all workers reach in the same step."""
         world = self._rounds.world
-        size = world.hosts.group_size
-        inside = lanes_inside(world, size, "changes", in_step=False)
-        across = lanes_across(world, size, "changes", in_step=False)
-        return GroupLanes(inside, across, size)
+        size = world.hosts.group_size_in_turn
+        order = world.hosts.ranks_in_turn(size)
+        inside = lanes_inside(world, size, "changes", in_step=False, order=order)
+        across = lanes_across(world, size, "changes", in_step=False, order=order)
+        return GroupLanes(inside, across, size, order)
 
     @property
     def optimizers_fingerprint(self) -> int:

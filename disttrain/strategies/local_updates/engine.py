@@ -340,7 +340,7 @@ class LocalUpdates(HasStateLayouts, InRounds):
 
     def _average_groups(self, lane: World, header: Header, delta: Tensor) -> Arrival:
         assert self.groups is not None
-        weights = lane.weigh(header.work, self.group_size)  # a group counts by the work of all its members
+        weights = lane.weigh(header.work, self.group_size, self.rank_order)  # a group counts by the work of all its members
         arrival = self._average(self.groups, Header(header.fragment), weights.scaled(delta, self.groups.positions))
         return arrival._replace(attendance=lane.everybody(weights))
 

@@ -23,6 +23,7 @@ from disttrain.training.checkpoint.store import (
 )
 from disttrain.training.checkpoint.transfer import FileTransfer, transfer, while_meeting
 from disttrain.worlds import World
+from disttrain.worlds.hosts import as_lanes_number, groups_in, order_in
 
 Report = Callable[[str], None]
 
@@ -42,6 +43,8 @@ class Found(NamedTuple):
     """The names of those that have come from other hosts."""
     lost: Sequence[int] = ()
     """The saved workers whose files no host has."""
+    order: Sequence[int] = ()
+    """The saved workers, group after group; empty if each group's were consecutive."""
 
     def manifest(self, store: CheckpointStore) -> Manifest:
         folder = store.path(self.step)
@@ -66,6 +69,7 @@ class _Spread:
     group_size: int
     groups_are_workers: bool = False
     """Whether each saved group is one sharded worker now: see `migrations/group_shards.py`."""
+    order: Sequence[int] = ()
 
     @property
     def has_damage(self) -> bool:
@@ -79,7 +83,7 @@ class _Spread:
 
     def groups(self) -> list[Sequence[int]]:
         """Returns the groups of which all files are there. Their workers have divided states, which only make sense together."""
-        groups = [self.workers[first : first + self.group_size] for first in range(0, len(self.workers), self.group_size)]
+        groups = groups_in(self.order or self.workers, self.group_size) if self.workers else []
         held = {name for files in self.intact.values() for name in files}
         return [group for group in groups if self.files_of(group) <= held]
 
@@ -87,13 +91,16 @@ class _Spread:
         return sorted(set(self.workers).difference(*self.groups()))
 
 
-def find(store: CheckpointStore, world: World, group_size: int, report: Report) -> Found | None:
+def find(
+    store: CheckpointStore, world: World, group_size: int, report: Report, order: Sequence[int] | None = None
+) -> Found | None:
     """Returns the checkpoint to resume from; None if the run begins anew. All workers must call it, and raise alike.
 
     Reading a large checkpoint takes minutes. An older one is therefore read only if no newer one is complete, which is reported.
 
     Args:
-        group_size: the number of consecutive workers that must now get equal models and optimizers.
+        group_size: the number of workers that must now get equal models and optimizers.
+        order: the ranks, group after group; None if each group's are consecutive.
     """
     everybody = world.exchange_metadata({"leader": store.members()[0], "has": _listing(store) if store.leads else []})
     leaders = [each["leader"] for each in everybody]
@@ -107,7 +114,7 @@ def find(store: CheckpointStore, world: World, group_size: int, report: Report) 
         if spread is None or not spread.groups():
             continue
         if not spread.lost():
-            return _bring(store, world, spread, leaders, group_size)
+            return _bring(store, world, spread, leaders, group_size, order)
         report(f"the checkpoint of step {max(spread.steps.values())} is not complete: {lacking_text(spread.lost())}")
         with_weights = with_weights or spread
         if any(each["counts"] for each in entries.values()) and not spread.has_damage:
@@ -117,7 +124,7 @@ def find(store: CheckpointStore, world: World, group_size: int, report: Report) 
     if with_weights is None:
         raise UserError(f"training.resume=auto, but no checkpoint in {store.directory} is complete and undamaged; nothing was "
                         "changed. Restore one on any host, or start anew in another run.directory")  # fmt: skip
-    return _bring(store, world, with_weights, leaders, group_size)
+    return _bring(store, world, with_weights, leaders, group_size, order)
 
 
 def lacking_text(lost: Sequence[int]) -> str:
@@ -199,13 +206,20 @@ def _facts(manifest: Manifest, intact: Mapping[str, Any]) -> dict[str, Any]:
     for name in sorted(name for name in intact if name.startswith("rank"))[:1]:
         if arrangement := manifest.content(name, lazily=True).get("driver", {}).get("arrangement"):
             facts.setdefault("group_size", arrangement.get("group_size", 1))
+            facts["order"] = as_lanes_number(order_in(arrangement) or (), facts["group_size"])
     return facts
 
 
-def _bring(store: CheckpointStore, world: World, spread: _Spread, leaders: Sequence[int], group_size: int) -> Found:
+def _bring(
+    store: CheckpointStore, world: World, spread: _Spread, leaders: Sequence[int], group_size: int, order: Sequence[int] | None
+) -> Found:
     """Gives every folder the shared file, and those of the groups that its workers load."""
-    together = 1 if len(spread.workers) == world.size else group_size  # the same workers keep their groups
-    groups = _groups_to_load(spread, leaders, together)
+    if len(spread.workers) == world.size:  # the same workers keep their groups
+        group_size, order = 1, spread.order
+    order = order or range(world.size)
+    place = order.index(world.rank)
+    leaders = [leaders[rank] for rank in order]
+    groups = _groups_to_load(spread, leaders, group_size)
     receivers: dict[str, set[int]] = {}
     for receiver, needed in set(zip(leaders, map(tuple, groups), strict=True)):
         for name in {SHARED, *spread.files_of(needed)} - spread.intact.get(receiver, {}).keys():
@@ -214,26 +228,30 @@ def _bring(store: CheckpointStore, world: World, spread: _Spread, leaders: Seque
     for name in sorted(receivers):
         sender = spread.holders(name)[0]
         transfers.append(FileTransfer(name, spread.intact[sender][name], sender, receivers[name]))
-    leader, group = leaders[world.rank], groups[world.rank]
+    leader, group = leaders[place], groups[place]
     step = spread.steps.get(leader, max(spread.steps.values()))
     transfer(transfers, store.path(step), store.fetched_folder, world)
     fetched = {each.name: each.entry for each in transfers if leader in each.receivers}
     files = {**spread.intact.get(leader, {}), **fetched}
-    return Found(step, spread.format, group[world.rank % len(group)], group, files, list(fetched), spread.lost())
+    return Found(step, spread.format, group[place % len(group)], group, files, list(fetched), spread.lost(), spread.order)
 
 
 def _groups_to_load(spread: _Spread, leaders: Sequence[int], together: int) -> list[Sequence[int]]:
-    """Returns a saved group for each worker: its own, or else one that its folder has, or else any."""
+    """Returns a saved group for each worker: its own, or else one that its folder has, or else any.
+
+    The ``leaders`` of the workers' folders and the result are listed group after group.
+    """
     available = spread.groups()
-    own = {worker: group for group in available for worker in group}
+    places = {worker: place for place, worker in enumerate(spread.order)}
+    own = {places.get(worker, worker): group for group in available for worker in group}
     at_hand = {
         leader: [group for group in available if spread.files_of(group) <= files.keys()]
         for leader, files in spread.intact.items()
     }
     groups = []
-    for rank in range(len(leaders)):
-        first = rank - rank % together
-        first = rank * spread.group_size if spread.groups_are_workers else first - first % spread.group_size
-        others = at_hand.get(leaders[rank if spread.groups_are_workers else first]) or available
+    for place in range(len(leaders)):
+        first = place - place % together
+        first = place * spread.group_size if spread.groups_are_workers else first - first % spread.group_size
+        others = at_hand.get(leaders[place if spread.groups_are_workers else first]) or available
         groups.append(own.get(first) or others[first // spread.group_size % len(others)])
     return groups

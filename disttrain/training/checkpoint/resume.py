@@ -101,12 +101,13 @@ def keeps_its_own(snapshot: Snapshot, settings: dict[str, Any], strategy: Strate
 
 
 def states_to_adopt(manifest: Manifest, found: Found, snapshot: Snapshot, strategy: Strategy) -> list[dict[str, Any]]:
-    """Returns the saved states for ``Strategy.adopt``.
+    """Returns the saved states for ``Strategy.adopt``, group after group.
 
     If not all are at hand, those of the source's group stand in for the others. Its errors are kept by its own workers alone,
     because they would otherwise be sent twice. Sending all workers' states to all hosts would need too much time and disk.
     """
-    workers, is_own = members_of(snapshot.shared), found.source == strategy.world.rank
+    workers = found.order or members_of(snapshot.shared)
+    is_own = found.source == strategy.world.rank
     if not strategy.replicated:
         return [snapshot.own["strategy"]]
     if not found.lost and all(map(manifest.has, workers)):

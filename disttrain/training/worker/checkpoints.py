@@ -147,7 +147,8 @@ class Checkpoints:
         """Returns the fields of what is ``Found``. It runs in the worker's leader alone."""
         store, warn = self._store, self._results.warn
         if not world.elastic:
-            found = find(store, world, rounds_of(self._attached.strategy).group_size, warn)
+            rounds = rounds_of(self._attached.strategy)
+            found = find(store, world, rounds.group_size, warn, rounds.rank_order)
             return None if found is None else list(found)
         if (step := newest_agreed(store, world, warn)) is None:
             return None
