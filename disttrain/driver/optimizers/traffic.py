@@ -62,7 +62,7 @@ def _check_sharded_matrix_optimizer(optimizer: Optimizer, strategy: Strategy) ->
     if not isinstance(optimizer, MatrixOptimizer) or optimizer.sharding is None or strategy.replicated:
         return
     host = optimizer.sharding.host
-    if isinstance(host, TorchWorld) and _train_apart(host.group, strategy):
+    if host.size > rounds_of(strategy).group_size or (isinstance(host, TorchWorld) and _train_apart(host.group, strategy)):
         raise UserError(f"after shard(), {type(optimizer).__name__} needs the same gradients on all workers, and under this "
                         'strategy they train apart: leave out shard(), or use the strategy "ddp" or "quantized"')  # fmt: skip
 
