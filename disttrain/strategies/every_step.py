@@ -112,7 +112,7 @@ class InGroupsConfig(GradientConfig):
     """Base of the configs of strategies that send gradients in fewer bits."""
 
     group_size: Annotated[int, Field(ge=1)] | None = None
-    """Consecutive workers that first average exactly, and then send once together. null: those of a host, if the run has several
+    """Workers that first average exactly, and then send once together. null: those of a host, if the run has several
     hosts. 1: every worker sends for itself."""
     delay: Literal[0, 1] = 0
     """1: each mean is applied a step later, so that its whole exchange is hidden behind that step. Workers meanwhile make a trial

@@ -55,7 +55,7 @@ class CO2Config(SlowMoConfig, FollowingDefaults):
     """Local steps in a round; with fits_link, the fewest."""
     compressor: Compressor = RowColumn(bits=2)
     group_size: Annotated[int, Field(ge=1)] | None = None  # type: ignore[assignment]
-    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange what a round has changed. 1:
+    """Workers in a group. They average gradients in every step, and the groups exchange what a round has changed. 1:
     no groups. null: the workers of a host, if the run spans several."""
     outer_momentum: float = Field(0.0, ge=0, lt=1)
     """The outer momentum. Late exchanges bear less of it than others."""

@@ -167,7 +167,7 @@ class DPSGDConfig(GossipConfig):
     mixing_rate: float = Field(1.0, gt=0, le=1)
     """How far workers move towards the average of their peers, as a share of the way. A longer delay needs a smaller value."""
     group_size: Annotated[int, Field(ge=1)] | None = 1
-    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange models. 1: no groups.
+    """Workers in a group. They average gradients in every step, and the groups exchange models. 1: no groups.
     null: the workers of a host, if the run spans several."""
     half_precision: bool = False
     """Send models to peers as float16. The workers' own models, their mean and the merge keep their precision."""

@@ -34,7 +34,7 @@ class LocalUpdatesConfig(CompressedMeanConfig, StrategyConfig):
     compressor: Compressor = Identity()
     """The compressor for what workers exchange after a round."""
     group_size: int = Field(1, ge=1)
-    """Workers in a group. Consecutive ranks average gradients in every step, and the groups exchange what a round has changed. 1:
+    """Workers in a group. They average gradients in every step, and the groups exchange what a round has changed. 1:
     no groups."""
     inner: Literal["ddp", "zero1", "fsdp"] = "ddp"
     """What the members of a group divide among them. ddp: only the batch. zero1: also the optimizer's state (arXiv 1910.02054).
