@@ -88,7 +88,8 @@ class ProgramTrial(Guest):
         self._is_ending_a_pass = False
         self._loss_scale = LatestScale()
         # Its hooks must come before those below, so that its work belongs to the optimizer's step.
-        self._other = optimizer and OtherOptimizer(optimizer, RouteSetup(QuantizedConfig()), lambda: False, ExitStack())
+        setup = RouteSetup(QuantizedConfig())
+        self._other = None if optimizer is None else OtherOptimizer(optimizer, setup, lambda: False, ExitStack())
         self._optimizers = OptimizerSteps(self._after_the_optimizer, partial(end_trial, ended, NO_EXCHANGE))
         if optimizer is not None and self._other is not None:
             self._other.timing = self._optimizers.in_the_swap
