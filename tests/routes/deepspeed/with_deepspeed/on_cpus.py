@@ -6,12 +6,23 @@ os.environ |= {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1"}
 
 import deepspeed
 import torch
+from torch.torch_version import TorchVersion
 
 deepspeed.ops.__compatible_ops__ = {"deepspeed_shm_comm": False}  # its extension for shared memory would be compiled first
 deepspeed.get_accelerator().is_fp16_supported = lambda: True  # slowly, any CPU computes in it
 deepspeed.utils.logger.setLevel("ERROR")
 if deepspeed.__version__.startswith("0.18."):  # with free memory, the last of these make flat groups that gloo cannot write to
     deepspeed.get_accelerator().available_memory = lambda *_: 0
+
+
+def gather_one_by_one(partitioner, parameters, *args, gather=deepspeed.zero.Init._allgather_params_coalesced, **kwargs):
+    """Before 0.19, DeepSpeed waits only for the last of several gathers. That suffices on nccl's stream, but not under gloo."""
+    for parameter in parameters:
+        gather(partitioner, [parameter], *args, **kwargs)
+
+
+if TorchVersion(deepspeed.__version__) < "0.19":
+    deepspeed.zero.Init._allgather_params_coalesced = gather_one_by_one
 
 
 def let_trainers_take_cpus_for_gpus():

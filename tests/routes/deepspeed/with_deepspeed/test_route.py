@@ -2,6 +2,7 @@
 
 import re
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
@@ -254,8 +255,9 @@ REFUSED = {
     "strategy.weight_bits=no_copy": ZeroHabits(3, zero=(OFFLOAD, ("offload_param", {"device": "cpu"}))),
     "grad_accum_dtype under stage 1": ZeroHabits(1, others=(("data_types", {"grad_accum_dtype": "fp32"}),)),
     "prescale_gradients": ZeroHabits(1, others=(("prescale_gradients", True),)),
-    "torch_autocast": ZeroHabits(2, "fp32", others=(("torch_autocast", {"enabled": True, "dtype": "bfloat16"}),)),
 }
+if find_spec("deepspeed.runtime.torch_autocast"):  # older versions ignore the setting
+    REFUSED["torch_autocast"] = ZeroHabits(2, "fp32", others=(("torch_autocast", {"enabled": True, "dtype": "bfloat16"}),))
 
 
 def refusals(world):

@@ -213,7 +213,7 @@ def with_a_modifier(world, writer):
                 parameters[-2].data[0, 0] += world.rank == writer
             with deepspeed.zero.GatheredParameters(parameters):
                 ends.append(torch.cat([each.flatten() for each in parameters]))
-    assert torch.equal(*ends)
+    torch.testing.assert_close(*ends, rtol=0, atol=0)
     return float(ends[0].float().sum())
 
 
