@@ -58,10 +58,11 @@ def habits_of(stage):
 
 
 def for_the_reference(habits):
-    """With offloading, an old ZeRO-1 or 2 has wrong gradients for parameters that some passes leave out. Our route has not."""
-    if habits.stage < 3 and habits.unused.startswith("in some") and installed_version() < NEWEST:
-        return habits._replace(zero=tuple(each for each in habits.zero if each != OFFLOAD))
-    return habits
+    """Removes the settings with which DeepSpeed alone has wrong gradients for parameters that some passes leave out."""
+    if not habits.unused.startswith("in some"):
+        return habits
+    faulty = [OVERLAP] * (habits.stage == 1) + [OFFLOAD] * (habits.stage < 3 and installed_version() < NEWEST)
+    return habits._replace(zero=tuple(each for each in habits.zero if each not in faulty))
 
 
 def check_the_flat_groups(loop):
@@ -111,6 +112,7 @@ def check(workers, cluster, habits, way):
     [
         ((2, 2), ZeroHabits(1, "bf16", passes=3, unused="always", frozen=True, evaluates=True), 0),
         ((3, 1), ZeroHabits(1, "fp16", passes=3, unused="always", frozen=True, evaluates=True, zero=(OVERLAP, OFFLOAD)), 2),
+        ((2, 1), ZeroHabits(1, "fp32", passes=3, unused="in some passes", zero=(OVERLAP,)), 1),
         ((2, 2), ZeroHabits(2, "fp16", passes=3, unused="in some passes", frozen=True, evaluates=True, zero=(ROUND_ROBIN,)), 3),
         ((3, 2), ZeroHabits(2, "bf16", passes=3, unused="always", frozen=True, evaluates=True, others=(IN_FLOAT32,)), 0),
         ((2, 1), ZeroHabits(2, "fp32", passes=3, writes="one process", zero=(OFFLOAD,)), 1),
