@@ -23,6 +23,11 @@ RUNS = {
     "factors of rows": ("0c2bfdd", (*DILOCO, "strategy.compressor.name=power_sgd"), 0.5),
     "the first release with groups": ("6120b63", CO2, 1e-5),
 }
+COMPARE_AS_TUPLES = """
+_fields = lambda block: [getattr(block, name) for name in block.__dataclass_fields__]
+MatrixBlock.__eq__ = lambda one, other: _fields(one) == _fields(other)
+"""
+"""Lets 0.5.0's optimizers run from Python 3.13 on, where a dataclass compares the values of identical tensors."""
 
 
 def flat(file):
@@ -38,6 +43,9 @@ def test_a_checkpoint_goes_on_as_in_its_release(launched, tmp_path, name):
         code = extract(release, tmp_path / "code")
     except HistoryError as error:
         pytest.skip(str(error))
+    if release == "0c2bfdd":
+        with (code / "disttrain/optim/matrices.py").open("a") as file:
+            file.write(COMPARE_AS_TUPLES)
     config, run = write_config(tmp_path), tmp_path / "run"
 
     def in_the_release(*more):
