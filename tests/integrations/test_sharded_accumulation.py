@@ -96,7 +96,7 @@ def passes_and_exchanges(train, folder):
     os.environ |= {"LOCAL_RANK": str(rank() % 2), "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": str(rank() // 2)}
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     events = []
-    for name, letter in {"_end_backward": "b", "_finish": "e", "_exchange": "s"}.items():
+    for name, letter in {"_end_backward": "b", "_finish": "e", "exchange": "s"}.items():
         original = getattr(HybridRoute, name)
         setattr(HybridRoute, name, lambda *given, call=original, letter=letter: (events.append(letter), call(*given))[1])
     train(folder)

@@ -157,7 +157,7 @@ def cases():
             if way is with_a_trainer and not code_in(row.trainer):
                 continue
             name = code_in(row.name)[0]
-            is_cheap = way is in_a_loop and name == "HYBRID_SHARD"
+            is_cheap = (way, name) in ((in_a_loop, "HYBRID_SHARD"), (with_accelerate, "SHARD_GRAD_OP"))
             yield pytest.param(way, row, id=f"{name}-{way.__name__}", marks=() if is_cheap else pytest.mark.slow)
 
 

@@ -1,4 +1,4 @@
-"""Every cell of docs/compatibility.md: the run equals the simulation, or it is refused. All train on recorded gradients."""
+"""Every cell of the manual's table of strategies: the run equals the simulation, or is refused. All have recorded gradients."""
 
 import json
 
@@ -29,7 +29,8 @@ from tests.training.host_runs import in_turn, succeed
 from tests.training.small_run import write_config
 
 STEPS = 18
-_HEAD, _, *_ROWS = (line.replace("`", "").strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line[:1] == "|")
+_LINES = next(each for each in PAGE.read_text().split("\n\n") if each.startswith("| strategy |")).splitlines()
+_HEAD, _, *_ROWS = (line.replace("`", "").strip("| ").split(" | ") for line in _LINES)
 TABLE = {name: dict(zip(_HEAD[1:], cells, strict=True)) for name, *cells in _ROWS}
 LAYERS = ("ddp", "ef21", "econtrol", "co2", "gossip")
 """CI runs these rows whole. COSMOS trains under ddp, and FedAMD has no row."""

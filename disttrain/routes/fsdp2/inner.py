@@ -271,7 +271,8 @@ def check_fsdp(module: nn.Module) -> None:
 def fsdp_groups_of(module: nn.Module) -> list[FSDPGroup]:
     """Returns the FSDP groups of a module and of all its parts. It checks them, so do not call it in every step."""
     check_fsdp(module)
-    return [group for fsdp_module in fsdp_modules_of(module) for group in _state_of(fsdp_module).groups]
+    groups = (group for fsdp_module in fsdp_modules_of(module) for group in _state_of(fsdp_module).groups)
+    return list(dict.fromkeys(groups))  # modules that were sharded as a list share theirs
 
 
 def sharded_modules() -> list[Any]:

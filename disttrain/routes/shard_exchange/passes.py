@@ -98,7 +98,7 @@ class Passes:
             self.copy.find_changes(parts)
         elif self._in_forward is None:
             self._num_passes[self._has_gradients] += 1
-            of_the_pass = list(dict.fromkeys([*self._parts_of(self.outermost), *parts]))
+            of_the_pass = [*self._parts_of(self.outermost), *parts]
             self.copy.find_changes(of_the_pass)
             self._in_forward = set(of_the_pass)
         else:
@@ -117,7 +117,7 @@ class Passes:
             return
         Variable._execution_engine.queue_callback(self._after_backward)
         self._backward_gathers = True
-        of_the_pass = list(dict.fromkeys([*self._parts_of(self._model), *parts]))
+        of_the_pass = [*self._parts_of(self._model), *parts]
         self._look_for_earlier_writes(of_the_pass)
         self._in_backward = set(of_the_pass)
 

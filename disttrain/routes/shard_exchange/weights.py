@@ -235,6 +235,7 @@ class WeightCopy:
         changed. The next call for a part reports whether the checksums have matched. Unless the copy ``may_differ``,
         because the library writes it too, a difference is a fault, and gets a warning.
         """
+        parts = list(dict.fromkeys(parts))
         for part in parts:
             self._send(part)
         for stream in (self._streams.current_stream(), *self._readers):

@@ -9,15 +9,19 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
+import disttrain
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.integrations.choice import chosen
 from disttrain.routes.base import RouteSetup
 from disttrain.routes.choice import route_for
+from disttrain.routes.fsdp2.inner import fsdp_groups_of
 from disttrain.routes.shard_exchange import exchange, weights
 from tests.integrations.hosts import said
-from tests.routes.full_shard.loops import INPUTS, QUANTIZED, Habits, Loop, on_hosts_of, sharded
+from tests.optim.sharded_modules import mesh_of
+from tests.routes.full_shard.loops import EXACT, INPUTS, QUANTIZED, Habits, Loop, on_hosts_of, sharded
 from tests.sockets import bytes_leaving_the_host, bytes_sent, bytes_sent_at_the_end
 
 IN_BFLOAT16 = (torch.bfloat16, torch.float32)
@@ -304,3 +308,30 @@ def with_an_overflow(world, settings):
 @pytest.mark.parametrize("name", ["quantized", "ef21", "econtrol", "ddp_cast"])
 def test_an_overflow_on_one_host_is_seen_by_all_and_leaves_no_trace(workers, name):
     workers(3, with_an_overflow, {"strategy": name})
+
+
+def with_modules_in_one_group(world, shape):
+    on_hosts_of(2)
+    mesh = mesh_of(*shape)
+    ends = []
+    for settings in (None, EXACT):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 16), nn.Linear(16, 16), nn.Linear(16, 4))
+        fully_shard([model[1], model[2]], mesh=mesh, reshard_after_forward=False)  # as Accelerate does with a norm and a head
+        fully_shard(model, mesh=mesh)
+        assert len(fsdp_groups_of(model)) == 2
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        handle = settings and disttrain.attach(model, optimizer, **settings)
+        for step in range(3):
+            optimizer.zero_grad()
+            model(torch.full((2, 8), 0.1 * (world.rank + step))).square().mean().backward()
+            optimizer.step()
+        ends.append([each.full_tensor() for each in model.parameters()])
+        if handle:
+            handle.finish()
+    torch.testing.assert_close(*ends)
+
+
+@pytest.mark.parametrize("shape", [(4,), (2, 2)], ids=["full", "hybrid"])
+def test_modules_that_were_sharded_as_a_list_count_once(workers, shape):
+    workers(4, with_modules_in_one_group, shape)
