@@ -62,9 +62,9 @@ class TorchHookConfig(GradientConfig):
 
 
 def start(hook: DDPRoute, bucket: Any) -> torch.futures.Future[Tensor]:
-    strategy = hook._strategy
+    strategy = hook.strategy
     return strategy.start(bucket) if isinstance(strategy, TorchHook) else ours(hook, bucket)
 
 
-ours = DDPRoute._start
-DDPRoute._start = start  # type: ignore[method-assign]
+ours = DDPRoute._start_mean
+DDPRoute._start_mean = start  # type: ignore[method-assign]

@@ -35,6 +35,7 @@ import torch._dynamo  # optimizers import it: once here, and not in every site
 
 import disttrain
 from disttrain.config import RunConfig, load_config
+from disttrain.core.norms import scale_of
 from disttrain.elastic_runs.driver.member import SiteDiverged
 from disttrain.hub.protocol import guards, rules
 from disttrain.hub.protocol.messages import Contribution, Progress
@@ -227,7 +228,7 @@ def judged(workers: int, settings: Sequence[str]) -> list[str]:
     def noting(strategy: LocalUpdates, lane: World, header: Header, delta: torch.Tensor) -> Any:
         fragment = strategy.fragments[header.fragment]
         anchor, work = fragment.of(strategy.anchor), strategy.work if "training.pace" in str(settings) else None
-        scale = now.setdefault(fragment.number, guards.scale_of(length_of(anchor), anchor.numel()))
+        scale = now.setdefault(fragment.number, scale_of(length_of(anchor), anchor.numel()))
         steps = min(strategy.steps, strategy.period)
         now["guard"] = guards.Guard(fragment.number, scale, lambda norm: norm, leeway)
         now["spans"] = [steps] * workers if work is None else [round(steps * float(each / work.max())) for each in work]

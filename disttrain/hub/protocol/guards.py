@@ -34,7 +34,7 @@ class Guard:
 
     Attributes:
         fragment: the fragment whose history applies.
-        scale: see :func:`scale_of`. Infinite if only deltas that are not finite are to be left out.
+        scale: see ``core.norms.scale_of``. Infinite if only deltas that are not finite are to be left out.
         norm_of: returns the norm of a decoded payload. None: the payloads do not show it, and each sender reports it.
         leeway: a factor for the absolute bound, and for what counts as larger than the weights.
     """
