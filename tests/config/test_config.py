@@ -356,7 +356,7 @@ def test_all_mistakes_come_in_one_report_in_the_order_of_the_lines(mistakes):
         "run.yaml:3: optimizer.lr: must be greater than 0 (got -1)",
         "run.yaml:3: optimizer.beta: unknown key; allowed: adamw_betas, adamw_lr, "
         "adamw_weight_decay, adjust, conv, experts, lr, momentum, name, nesterov, ns_dtype, roles, "
-        "sharding, split, weight_decay",
+        "sharding, split, weight_decay, whole_matrices",
         "run.yaml:6: training.steps: must be a whole number (got 1.5)",
         "run.yaml:7: model: given twice, first at run.yaml:1",
         "command line: training.seed: not an override; write section.key=value",
