@@ -140,7 +140,7 @@ class Holders(ABC):
 
 @dataclass(frozen=True)
 class HostHolders(Holders):
-    """Those of a tensor's holders that share this host. ``members`` are their ranks among all holders, in the lane's order."""
+    """The holders of a tensor that share this host. ``members`` are their ranks among all holders, in the lane's order."""
 
     lane: Any
     """Its process group lasts only as long as it does."""

@@ -94,7 +94,8 @@ def as_an_earlier_release(*arguments):
 
     store.CHECKPOINT = Format("checkpoint", 12)
     begin = CompressedMean.begin
-    Hosts.group_size, Compressed.arrangement = 1, {}
+    Hosts.group_size = Hosts.group_size_in_any_order = 1
+    Compressed.arrangement = {}
     CompressedMean.begin = lambda self, *given, **named: begin(self, *given, **named | {"relays_parts": False})
     return in_turn(*arguments)
 

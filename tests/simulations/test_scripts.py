@@ -43,8 +43,8 @@ def test_an_import_of_what_has_moved_is_noticed(stale):
 
 @pytest.mark.slow
 def test_every_script_can_be_imported():
-    """In a process of its own, because some of them register components. Flower's app runs in an environment of its own."""
-    modules = [module_of(path) for path in FILES if path.name != "flower_app.py"]
+    """In a process of its own, because some of them register components. Flower and DeepSpeed are not in this environment."""
+    modules = [module_of(path) for path in FILES if path.stem not in ("flower_app", "grpo_program", "rl_iteration")]
     subprocess.run([sys.executable, "-c", "import " + ", ".join(modules)], cwd=ROOT, check=True)
 
 
