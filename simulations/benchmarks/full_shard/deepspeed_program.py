@@ -10,7 +10,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from simulations.benchmarks.full_shard.fsdp_program import batches_for, held_out_loss, loaded, parser_for, rate_factor, tell
+from simulations.benchmarks.full_shard.fsdp_program import (
+    batches_for,
+    held_out_loss,
+    loaded,
+    parser_for,
+    rate_factor,
+    rows_of_the_manual,
+    tell,
+)
 
 
 def deepspeed_on_cpus() -> Any:
@@ -41,7 +49,7 @@ def main() -> None:
     deepspeed.init_distributed("gloo")
     model = loaded(options.weights)
     engine = engine_for(deepspeed, model, options)
-    for step, batch in enumerate(batches_for(options), 1):
+    for step, batch in enumerate(batches_for(options, rows_of_the_manual(held_out=False)), 1):
         loss = engine(batch)
         engine.backward(loss)
         engine.step()

@@ -53,13 +53,13 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, width: int = WIDTH) -> None:
         super().__init__()
-        self.tokens = nn.Embedding(VOCABULARY, WIDTH)
-        self.positions = nn.Embedding(LENGTH, WIDTH)
-        self.blocks = nn.Sequential(*(Block(WIDTH) for _ in range(BLOCKS)))
-        self.norm = nn.LayerNorm(WIDTH, bias=False)
-        self.head = Linear(WIDTH, VOCABULARY)
+        self.tokens = nn.Embedding(VOCABULARY, width)
+        self.positions = nn.Embedding(LENGTH, width)
+        self.blocks = nn.Sequential(*(Block(width) for _ in range(BLOCKS)))
+        self.norm = nn.LayerNorm(width, bias=False)
+        self.head = Linear(width, VOCABULARY)
 
     def forward(self, rows: Tensor) -> Tensor:
         """Returns the mean loss of ``rows [batch, LENGTH + 1]``."""
@@ -76,9 +76,8 @@ def rows_of_the_manual(held_out: bool) -> Tensor:
     return rows_of(" ".join(" ".join(pages).split()).encode())
 
 
-def batches_for(options: argparse.Namespace) -> Tensor:
+def batches_for(options: argparse.Namespace, rows: Tensor) -> Tensor:
     """Returns this process's rows ``[steps, rows, LENGTH + 1]``."""
-    rows = rows_of_the_manual(held_out=False)
     order = torch.Generator().manual_seed(options.seed)
     indices = torch.randint(len(rows), (options.steps, dist.get_world_size(), options.rows), generator=order)
     return rows[indices[:, dist.get_rank()]].long()
@@ -88,12 +87,18 @@ def rate_factor(step: int, steps: int) -> float:
     return min(1, (step + 1) / (0.1 * steps), (steps - step) / (0.4 * steps))
 
 
-def train(model: nn.Module, options: argparse.Namespace) -> None:
+def shard(model: Transformer) -> None:
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    for part in (*model.blocks, model):
+        fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16))
+
+
+def train(model: nn.Module, options: argparse.Namespace, rows: Tensor) -> None:
     steps = options.steps
     optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate_factor(step, steps))
     marks = []
-    for step, batch in enumerate(batches_for(options), 1):
+    for step, batch in enumerate(batches_for(options, rows), 1):
         loss = model(batch)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -129,7 +134,7 @@ def parser_for(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def loaded(path: Path) -> nn.Module:
+def loaded(path: Path) -> Transformer:
     model = Transformer()
     model.load_state_dict(torch.load(path))
     tell(f"parameters {sum(each.numel() for each in model.parameters())}")
@@ -140,10 +145,8 @@ def main() -> None:
     options = parser_for(__doc__).parse_args()
     dist.init_process_group("gloo")
     model = loaded(options.weights)
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-    for part in (*model.blocks, model):
-        fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16))
-    train(model, options)
+    shard(model)
+    train(model, options, rows_of_the_manual(held_out=False))
     weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
     tell(f"loss {held_out_loss(weights):.5f}")
     dist.destroy_process_group()

@@ -17,7 +17,7 @@ The quantizers of ZeRO++ are CUDA kernels. So it is estimated by its bytes, as i
 import argparse
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
@@ -72,18 +72,18 @@ def rows_of_bits(runs: Runs, hosts: Sequence[int], steps: int) -> Iterator[list[
         yield [runs.library, method, *(f"{bits_of(runs.run(method, steps, hosts=each)):.2f}" for each in hosts)]
 
 
-def slow_link(runs: Runs, free: Measured) -> str:
-    """Takes the link that the library's bytes ask for, and corrects it once by the waiting that they really cause."""
-    wanted_seconds = free.step_seconds * WAITING / (1 - WAITING)
+def slow_link(on_link: Callable[[str], Measured], free: Measured, waiting: float) -> str:
+    """Takes the link that a program's bytes ask for, and corrects it once by the waiting that they really cause."""
+    wanted_seconds = free.step_seconds * waiting / (1 - waiting)
     megabits = round(8 * free.step_bytes / wanted_seconds / 1e6, 2)
-    waited_seconds = runs.run(ALONE, SHORT_STEPS, f"{megabits}mbit").step_seconds - free.step_seconds
+    waited_seconds = on_link(f"{megabits}mbit").step_seconds - free.step_seconds
     return f"{megabits * waited_seconds / wanted_seconds:.2f}mbit"
 
 
 def rows_of_times(runs: Runs, steps: int, seeds: Sequence[int]) -> Iterator[list[str]]:
     alone = [runs.run(ALONE, steps, seed=seed) for seed in seeds]
     free = sorted(alone, key=lambda each: each.step_seconds)[len(alone) // 2]
-    link = slow_link(runs, free)
+    link = slow_link(lambda link: runs.run(ALONE, SHORT_STEPS, link), free, WAITING)
     slow_seconds = runs.run(ALONE, SHORT_STEPS, link, seed=1).step_seconds
     whole = fmean(printed(each, "loss") for each in alone)
     half = fmean(printed(runs.run(ALONE, steps // 2, seed=seed), "loss") for seed in seeds)

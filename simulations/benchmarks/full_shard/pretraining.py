@@ -5,9 +5,9 @@ import sysconfig
 from pathlib import Path
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from simulations.benchmarks.full_shard.fsdp_program import Transformer, rate_factor, rows_of
+from simulations.benchmarks.full_shard.fsdp_program import WIDTH, Transformer, rate_factor, rows_of
 
 STEPS, ROWS, RATE = 300, 16, 5e-4
 FIRST_DEVIATION = 0.016
@@ -24,13 +24,22 @@ def pretrained(folder: Path) -> Path:
     return path
 
 
-def pretrain() -> nn.Module:
-    torch.manual_seed(0)
-    model = Transformer()
+def untrained(width: int, seed: int) -> Transformer:
+    torch.manual_seed(seed)
+    model = Transformer(width)
     for parameter in model.parameters():
         if parameter.ndim > 1:
             nn.init.normal_(parameter, std=FIRST_DEVIATION)
-    rows = rows_of(b"".join(file.read_bytes() for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))))
+    return model
+
+
+def rows_of_the_library() -> Tensor:
+    return rows_of(b"".join(file.read_bytes() for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))))
+
+
+def pretrain() -> nn.Module:
+    model = untrained(WIDTH, seed=0)
+    rows = rows_of_the_library()
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate_factor(step, STEPS))
     for batch in torch.randint(len(rows), (STEPS, ROWS)):

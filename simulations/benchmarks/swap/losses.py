@@ -34,6 +34,8 @@ STEPS, FEWER_STEPS = 300, 180
 RATIOS = (0.1, 0.2, 0.4, 0.8)
 SMALL, MIDDLE, LARGE = Case("gpt128", "adamw", 4e-3), Case("gpt192", "adamw", 2e-3), Case("gpt256", "adamw", 1e-3)
 PYTHIA = Case("all", "adamw", 1e-4)
+FIRST_RATE_OF_DPO = 1.6e-5
+"""This small model's best rate is far above the one that recipes for large models have."""
 
 
 class Study:
@@ -56,10 +58,9 @@ class Study:
         return outcome
 
     def tuned(self, case: Case, steps: int) -> Training:
-        """Returns AdamW's training at its best rate. DPO's loss falls with any rate that is stable, so it keeps a usual one."""
-        if case == DPO:
-            return Training(case, steps, case.first_rate)
-        return Training(case, steps, best_rate(lambda lr: self.outcome(Training(case, steps, lr)).loss, case.first_rate))
+        """Returns AdamW's training at its best rate."""
+        first_rate = FIRST_RATE_OF_DPO if case == DPO else case.first_rate
+        return Training(case, steps, best_rate(lambda lr: self.outcome(Training(case, steps, lr)).loss, first_rate))
 
     def of_seeds(self, training: Training) -> list[Outcome]:
         return [self.outcome(training._replace(seed=seed)) for seed in SEEDS]
@@ -84,11 +85,11 @@ def from_scratch(case: Case, study: Study) -> Iterator[str]:
 def ratios(study: Study) -> Iterator[str]:
     """Has the seed of tuning, and two hosts' blocks."""
     rows = []
-    for title, case, steps in (("from scratch", SMALL, STEPS), ("fine-tuning", PYTHIA, 256), ("DPO", DPO, 256)):
-        adamw = study.tuned(case, steps)
+    tasks = {"from scratch": study.tuned(SMALL, STEPS), "fine-tuning": study.tuned(PYTHIA, 256)}
+    for title, adamw in (tasks | {"DPO at a large model's rate": Training(DPO, 256, DPO.first_rate)}).items():
         outcomes = [study.outcome(adamw), *(study.outcome(adamw._replace(blocks=2, lr_ratio=each)) for each in RATIOS)]
         rows.append([title, *(f"{each.loss:.3f}" for each in outcomes)])
-        if case == PYTHIA:
+        if adamw.case == PYTHIA:
             rows.append([f"{title}, on prose", *(f"{each.prose_loss:.3f}" for each in outcomes)])
     yield markdown(["task", "AdamW's loss", *(f"`lr_ratio={each:g}`" for each in RATIOS)], rows)
 
