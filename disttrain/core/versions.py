@@ -72,7 +72,7 @@ CONFIG = Format("config", 14)
 """A run's ``config.yaml``, and the copy in its checkpoints."""
 ATTACH_STATE = Format("attach state", 10)
 """The ``state_dict`` of ``attach``, also inside the checkpoints of Trainer and Lightning."""
-HOOK_STATE = Format("hook state", 2)
+HOOK_STATE = Format("hook state", 3)
 """The ``state_dict`` of a ``CommHookState``."""
 FEDERATED_STATE = Format("federated state", 4)
 """The state of a federated run's owner or site, the ``federated.json`` in its folder, and a site's record of its data."""

@@ -287,6 +287,7 @@ STEPS: dict[tuple[Format, int], tuple[int, Step]] = {
     (ATTACH_STATE, 9): (10, _attach_state_of_0_5),
     # As in checkpoint 15 and attach state 8, error feedback is not in tiles. compression/means/moving_states.py moves it there.
     (HOOK_STATE, 1): (2, _unchanged),
+    (HOOK_STATE, 2): (3, _unchanged),  # without an order of the ranks, its groups are of consecutive ones
     (FEDERATED_STATE, 1): (2, _unchanged),  # an owner finds what it lacks in its rounds.jsonl, and hears it from the sites
     (FEDERATED_STATE, 2): (3, _unchanged),  # it lacks the sites' sizes, which its weighting does not need
     (FEDERATED_STATE, 3): (4, _unchanged),  # without the sites' reports on their data, an owner compares with their first sizes

@@ -3,10 +3,10 @@
     sudo python -m simulations.benchmarks.swap.link
 
 Two emulated hosts of one process each run `program.py`, whose learning rate is searched on a seed of its own. The link is chosen
-so that FSDP2 alone waits for four fifths of a step. Its losses come from whole runs on a fast link, and its step from a short one,
-because its bytes are the same in every step. Ours are whole runs on the slow link, and COSMOS has a schedule of fewer steps. The
-steps to the program's loss follow by the slope between its losses with all steps and with half. Runs that the folder has already
-are not repeated.
+so that FSDP2 alone waits for four fifths of a step. Its losses come from whole runs on a fast link, and its step from a short
+one, because its bytes are the same in every step. Ours are whole runs on the slow link, and COSMOS has a schedule of fewer steps.
+The steps to the program's loss follow by the slope between its losses with all steps and with half. Runs that the folder has
+already are not repeated.
 """
 
 import argparse

@@ -23,7 +23,7 @@ from simulations.benchmarks.full_shard.trainings import DPO
 from simulations.benchmarks.second_machine.tasks import ALL_OF_A_REAL_MODEL, Case
 from simulations.benchmarks.swap.trainings import Outcome, Training, train
 from simulations.shared.gain import more_steps
-from simulations.shared.learning_rates import best_rate
+from simulations.shared.learning_rates import TUNING_SEED, best_rate
 from simulations.shared.places import RESULTS
 from simulations.shared.tables import markdown
 
@@ -60,7 +60,12 @@ class Study:
     def tuned(self, case: Case, steps: int) -> Training:
         """Returns AdamW's training at its best rate."""
         first_rate = FIRST_RATE_OF_DPO if case == DPO else case.first_rate
-        return Training(case, steps, best_rate(lambda lr: self.outcome(Training(case, steps, lr)).loss, first_rate))
+        seeds = range(TUNING_SEED, TUNING_SEED + (3 if case == SMALL else 1))  # near its highest stable rate, one seed misleads
+
+        def loss_at(lr: float) -> float:
+            return fmean(self.outcome(Training(case, steps, lr, seed)).loss for seed in seeds)
+
+        return Training(case, steps, best_rate(loss_at, first_rate))
 
     def of_seeds(self, training: Training) -> list[Outcome]:
         return [self.outcome(training._replace(seed=seed)) for seed in SEEDS]
