@@ -120,6 +120,9 @@ class COSMOS(OrthogonalMomentum):
     def direction(self, g: Tensor, state: State, step: int, group: dict[str, Any]) -> Tensor:
         """Updates the state of a stack of matrices, and returns A + γB, scaled to a root mean square of 1."""
         beta1, beta2 = group["betas"]
+        if step == 1:  # a momentum that a restart has kept counts as part of the first gradient, or it would dwarf the new V
+            g = g.add(state["momentum"], alpha=beta1 / (1 - beta1))
+            state["momentum"].zero_()
         state["basis"], state["gram"], projected = update_basis(g, state["basis"], state["gram"], step, group)
         basis = state["basis"]
         momentum = state["momentum"].lerp_(g, 1 - beta1)

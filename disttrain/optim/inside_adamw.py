@@ -4,11 +4,12 @@ AdamW steps everything as ever, so its object, groups, rates, state and checkpoi
 during that step, and their new ones are then overwritten. Each host treats its own rows as a matrix: see `matrix_pieces.py`.
 
 AdamW's first moment is the momentum of COSMOS and Muon. The rest of a rule's state is an average over about 20 steps. It is not
-saved, and begins anew after a restart.
+saved, and begins anew after a restart, in COSMOS from that momentum.
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from inspect import unwrap
 from itertools import chain, zip_longest
 from math import prod
 from typing import Any
@@ -26,13 +27,15 @@ from disttrain.optim.matrix_pieces import HostBlock, SteppedMatrix
 from disttrain.worlds.shards import Cut, Holders
 
 LR_RATIO = 0.4
-"""The default of COSMOS's ``lr_ratio`` here. At a rate that suits AdamW, its usual 0.2 gains about half as much."""
+"""At a rate that suits AdamW, COSMOS's usual ``lr_ratio`` of 0.2 gains less."""
+DEFAULTS = {"lr_ratio": LR_RATIO, "experts": True}
+"""These differ from those of the optimizers themselves. Stacked weights may be most of a model's hidden matrices."""
 WAVE_ENTRIES = 2**24
 """A process computes the directions of about so many entries at a time."""
 OF_THE_PROGRAM = ("lr", "weight_decay", "betas", "momentum", "sharding", "adamw_lr", "adamw_betas", "adamw_weight_decay")
 """The settings that do not apply, because the program's optimizer has them."""
 ADAMS = ("torch.optim.adamw.AdamW", "torch.optim.adam.Adam", "deepspeed.ops.adam.fused_adam.FusedAdam")
-"""The classes whose step is known. A subclass may skip steps or keep other weights, so it does not count."""
+"""The classes whose step is known. A subclass counts only if it inherits that step: its own may skip, or keep other weights."""
 
 
 def for_a_programs_adamw(config: OptimizerConfig) -> MatrixOptimizerConfig:
@@ -43,12 +46,17 @@ def for_a_programs_adamw(config: OptimizerConfig) -> MatrixOptimizerConfig:
     for name in config.model_fields_set.intersection(OF_THE_PROGRAM):
         raise UserError(f"optimizer.{name} does not apply, because {config.name} works inside this program's AdamW: remove it, "
                         "and set the rate, the decay and the betas in the program")  # fmt: skip
-    takes_our_ratio = "lr_ratio" in type(config).model_fields and "lr_ratio" not in config.model_fields_set
-    return config.model_copy(update={"lr_ratio": LR_RATIO}) if takes_our_ratio else config
+    unset = type(config).model_fields.keys() - config.model_fields_set
+    return config.model_copy(update={name: value for name, value in DEFAULTS.items() if name in unset})
 
 
 def is_an_adam(optimizer: Optimizer) -> bool:
-    return f"{type(optimizer).__module__}.{type(optimizer).__name__}" in ADAMS
+    known: list[Any] = [base for base in type(optimizer).__mro__ if _full_name(base) in ADAMS]
+    return any(unwrap(base.step) is unwrap(type(optimizer).step) for base in known)  # torch wraps each class's step
+
+
+def _full_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__name__}"
 
 
 def refuse_other_optimizers(optimizer: Optimizer, name: str) -> None:
@@ -56,9 +64,10 @@ def refuse_other_optimizers(optimizer: Optimizer, name: str) -> None:
     kind = type(optimizer)
     cure = "use torch's AdamW or DeepSpeed's FusedAdam, or remove optimizer.name"
     if not is_an_adam(optimizer):
-        raise UserError(f"{name} works inside AdamW, and the program's optimizer is {kind.__name__}: {cure}")
+        raise UserError(f"{name} works inside AdamW, and the program's {_full_name(kind)} makes another step: {cure}")
     for group in optimizer.param_groups:
-        is_decoupled = kind is torch.optim.AdamW or group.get("decoupled_weight_decay") or getattr(optimizer, "adam_w_mode", 0)
+        says_so = group.get("decoupled_weight_decay") or getattr(optimizer, "adam_w_mode", 0)
+        is_decoupled = says_so or isinstance(optimizer, torch.optim.AdamW)
         if group.get("maximize") or (group["weight_decay"] and not is_decoupled):
             raise UserError(f"{name} works inside AdamW, and the program's {kind.__name__} maximizes, or adds its weight decay "
                             f"to the gradient: {cure}")  # fmt: skip

@@ -178,7 +178,8 @@ class MatrixOptimizerConfig(OptimizerConfig):
     conv: bool = False
     """Treat convolutions as matrices [out, in · height · width]. false: AdamW updates them."""
     experts: bool = False
-    """Treat parameters with three or more axes, such as stacked experts, as stacks of matrices. false: AdamW updates them."""
+    """Treat parameters with three or more axes, such as stacked experts, as stacks of matrices. false: AdamW updates them.
+    Inside a program's AdamW, the default is true."""
     split: dict[str, Parts | tuple[Parts, ...]] = Field(default_factory=dict)
     """Fused matrices that are really several: a name or pattern, such as "*.qkv.weight", and the number or the sizes of the parts
     into which its rows divide."""

@@ -27,6 +27,8 @@ class MatrixPiece(NamedTuple):
     offset: int
     start: int
     length: int
+    is_in_each: bool = False
+    """Whether it has these entries of each matrix of a stack, one after another."""
 
     def of(self, like_the_tensor: Tensor) -> Tensor:
         """Returns these entries of the tensor, its gradient or its state. They are a view if that is contiguous."""
@@ -43,26 +45,33 @@ class SteppedMatrix(NamedTuple):
     piece: MatrixPiece
 
 
-def pieces_of(name: str, parameter: Tensor) -> list[MatrixPiece]:
+def pieces_of(name: str, parameter: Tensor, role: Role = "matrix") -> list[MatrixPiece]:
     """Returns the piece of each process among which FSDP2 has sharded a parameter's rows, or else the whole as one piece."""
-    cure = f"leave it to AdamW by a pattern in optimizer.roles, as in optimizer.roles='{{\"{name}\": bias}}'"
+    by_roles = f"a pattern in optimizer.roles, as in optimizer.roles='{{\"{name}\": bias}}'"
+    cure = f"leave it to AdamW by {'optimizer.experts=false' if role == 'other' else by_roles}"
     try:
         division = division_of(parameter)
     except ValueError:
         raise UserError(f"{name} is divided by tensor or expert parallelism: train without that, or {cure}") from None
-    if division is not None and division[1].axis != 0:
+    axis = 0 if division is None else division[1].axis
+    is_in_each = role == "other" and 0 < axis == parameter.ndim - 2  # as torchtitan shards its stacked projections
+    if axis and not is_in_each:
         raise UserError(f"{name} is sharded by columns, as by tensor parallelism: shard it by rows, or {cure}")
     if parameter.is_complex() or not shard_of(parameter).is_contiguous():
         raise UserError(f"{name} is complex, or not contiguous: {cure}")
     rows = [len(parameter)] if division is None else division[1].sizes
-    bounds = accumulate((each * prod(parameter.shape[1:]) for each in rows), initial=0)
-    return [MatrixPiece(parameter, 0, start, stop - start) for start, stop in pairwise(bounds)]
+    bounds = accumulate((each * prod(parameter.shape[axis + 1 :]) for each in rows), initial=0)
+    return [MatrixPiece(parameter, 0, start, stop - start, is_in_each) for start, stop in pairwise(bounds)]
 
 
 def matrices_in(
     name: str, shape: Sequence[int], role: Role, piece: MatrixPiece, config: MatrixOptimizerConfig
 ) -> Iterator[SteppedMatrix]:
     """Yields the matrices of a parameter: itself, the parts that ``split`` names, or its stacked experts."""
+    if piece.is_in_each:
+        for number in range(prod(shape[:-2])):
+            yield SteppedMatrix(shape[-1], MatrixPiece(piece.tensor, number * piece.length, piece.start, piece.length))
+        return
     if role == "other":
         columns, heights = shape[-1], [shape[-2]] * prod(shape[:-2])
     else:

@@ -46,11 +46,11 @@ NO_MATRICES = (
     "{name}: let AdamW step that model's own parameters, and not copies of them, or remove optimizer.name"
 )
 WORKS = (
-    "{name} works inside the program's {kind}, at its rate. It updates these parameters: {ours}. These keep their update: "
-    "{others}. {blocks}. This process needs {state} more, and {in_a_step} during a step"
+    "{name} works inside the program's {kind}, at its rate. It updates these weights: {ours}. These keep their update: "
+    "{others}. {blocks}This process needs {state} more, and a further {in_a_step} during a step"
 )
-BY_HOSTS = "Where matrices are sharded, each host takes its own rows as a matrix"
-AS_WHOLES = "Sharded matrices are updated as wholes, and so travel between the hosts uncompressed"
+BY_HOSTS = "Each host takes its own rows of a sharded matrix as a matrix. "
+AS_WHOLES = "Sharded matrices are updated as wholes, and so travel between the hosts uncompressed. "
 
 
 class _SteppedParameter(NamedTuple):
@@ -176,7 +176,7 @@ class OtherOptimizer:
             elif by_processes:
                 refuse_other_optimizers(optimizer, self._given.name)
                 updated = [self._updates_for(alike, *groups) for groups, alike in by_processes.items()]
-                self._announce(optimizer, trained, updated)
+                self._announce(optimizer, trained, updated, any(sharing for sharing, _ in by_processes))
                 yield from updated
 
     def _trained_in(self, model: Any, optimizer: Optimizer) -> Iterator[_SteppedParameter]:
@@ -198,8 +198,10 @@ class OtherOptimizer:
                 raise UserError(f"split: no matrix is called {pattern!r}")
         for group in groups:
             for name, parameter in (each for each in group["params"] if id(each[1]) in stepped):
-                is_a_matrix = group["role"] in config.matrix_roles and len(whole_shape(parameter)) > 1
-                own = (pieces.get(parameter) or pieces_of(name, parameter)) if is_a_matrix else []
+                shape = whole_shape(parameter)
+                is_a_vector = len(shape) < 2 or (group["role"] == "other" and 1 in shape[-2:])  # as a ViT's class token is
+                is_a_matrix = group["role"] in config.matrix_roles and not is_a_vector
+                own = (pieces.get(parameter) or pieces_of(name, parameter, group["role"])) if is_a_matrix else []
                 yield _SteppedParameter(name, group["role"], parameter, own)
 
     def _updates_for(self, trained: Sequence[_SteppedParameter], sharing: Any, replicating: Any) -> _Updated:
@@ -243,7 +245,9 @@ class OtherOptimizer:
         lanes = [world.lane(f"matrices inside {ranks[0]}", ranks, in_step=True) for ranks in members]
         return next(lane for lane in lanes if isinstance(lane, TorchLane))
 
-    def _announce(self, optimizer: Optimizer, trained: Sequence[_SteppedParameter], updated: Sequence[_Updated]) -> None:
+    def _announce(
+        self, optimizer: Optimizer, trained: Sequence[_SteppedParameter], updated: Sequence[_Updated], has_shards: bool
+    ) -> None:
         entries = [Counter[Role](), Counter[Role]()]
         for each in trained:
             entries[not each.pieces][each.role] += prod(whole_shape(each.parameter))
@@ -252,7 +256,7 @@ class OtherOptimizer:
         in_a_step = readable_bytes(sum(each.updates.step_bytes for each in updated))
         if speaks_for_its_host():
             blocks = AS_WHOLES if self._config.whole_matrices else BY_HOSTS
-            roles = {"ours": ours, "others": others, "blocks": blocks}
+            roles = {"ours": ours, "others": others, "blocks": blocks if has_shards else ""}
             logger.info(
                 WORKS.format(name=self._given.name, kind=type(optimizer).__name__, state=state, in_a_step=in_a_step, **roles)
             )

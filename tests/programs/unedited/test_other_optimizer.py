@@ -115,12 +115,41 @@ def test_parts_and_stacked_experts_are_matrices_of_their_own():
     parts = lambda of: [*of(model["qkv"]).split([6, 4]), *of(model["experts"])]  # noqa: E731
     references = [RULES["muon"][1](each) for each in parts(torch.detach)]
     optimizer = adamw(model)
-    with other_optimizer(MuonConfig(ns_dtype="float64", experts=True, split={"qkv": (6, 4)}), model):
+    with other_optimizer(MuonConfig(ns_dtype="float64", split={"qkv": (6, 4)}), model):
         for step in range(3):
             step_on_drawn_gradients(model, optimizer, step)
             for reference, gradient in zip(references, parts(lambda each: each.grad), strict=True):
                 reference.step(gradient)
     torch.testing.assert_close(parts(torch.detach), [each.weight for each in references], atol=1e-6, rtol=0)
+
+
+def test_a_class_token_keeps_adamws_update():
+    models = [nn.ParameterDict({"token": torch.ones(1, 1, 4), "weight": torch.ones(4, 4)}) for _ in range(2)]
+    with other_optimizer(MuonConfig(), models[0]):
+        step_on_drawn_gradients(models[0], adamw(models[0]), 0)
+    step_on_drawn_gradients(models[1], adamw(models[1]), 0)
+    assert [torch.equal(models[0][name], models[1][name]) for name in ("token", "weight")] == [True, False]
+
+
+def with_a_stack_sharded_by_its_matrices_rows(world):
+    torch.manual_seed(0)
+    model = nn.Module()
+    model.stack = nn.Parameter(torch.randn(2, 12, 4).double())
+    parts = lambda stack: [part for matrix in stack for part in matrix.chunk(2)]  # noqa: E731
+    config, reference = RULES["cosmos"]
+    references = [reference(each) for each in parts(model.stack.detach().clone())]
+    fully_shard(model, mesh=mesh_of(4), shard_placement_fn=lambda _: Shard(1))
+    optimizer = adamw(model)
+    with on_hosts("aabb"), other_optimizer(config, model):
+        for step in range(3):
+            [gradient] = step_on_drawn_gradients(model, optimizer, step).values()
+            for each, part in zip(references, parts(gradient), strict=True):
+                each.step(part)
+    torch.testing.assert_close(parts(*weights_of(model)), [each.weight for each in references], atol=1e-6, rtol=0)
+
+
+def test_each_host_takes_its_rows_of_each_matrix_of_a_stack(workers):
+    workers(4, with_a_stack_sharded_by_its_matrices_rows)
 
 
 def test_a_block_has_the_rows_that_its_pieces_touch():
@@ -183,6 +212,27 @@ def test_a_checkpoint_is_adamws_and_the_momentum_goes_on_after_a_restart():
     torch.testing.assert_close(weights_of(other), weights_of(model))
 
 
+def test_after_a_restart_cosmos_goes_on_in_nearly_the_same_direction():
+    torch.manual_seed(0)
+    model = nn.Linear(48, 48, bias=False)
+    optimizer = adamw(model)
+    common = torch.randn(48, 48)
+
+    def update(step):
+        before = model.weight.detach().clone()
+        model.weight.grad = common + torch.randn(48, 48, generator=torch.Generator().manual_seed(step))
+        optimizer.step()
+        return (model.weight.detach() - before * (1 - LR * DECAY)).flatten()
+
+    with other_optimizer(COSMOSConfig(rank=24), model):
+        [update(step) for step in range(30)]
+        saved = copy.deepcopy(optimizer.state_dict())
+        uninterrupted = update(30)
+    optimizer.load_state_dict(saved)
+    with other_optimizer(COSMOSConfig(rank=24), model):
+        assert torch.cosine_similarity(update(30), uninterrupted, dim=0) > 0.6
+
+
 def test_a_matrix_that_is_unfrozen_later_gets_the_update_too():
     model = network()
     late = model[2].weight.requires_grad_(False)
@@ -196,10 +246,16 @@ def test_a_matrix_that_is_unfrozen_later_gets_the_update_too():
     torch.testing.assert_close(late.detach(), reference.weight, atol=1e-6, rtol=0)
 
 
+class SkippingAdamW(torch.optim.AdamW):
+    def step(self):
+        pass
+
+
 @pytest.mark.parametrize(
     ("config", "build", "message"),
     [
-        (MuonConfig(), lambda model: torch.optim.SGD(model.parameters()), "the program's optimizer is SGD"),
+        (MuonConfig(), lambda model: torch.optim.SGD(model.parameters()), "the program's torch.optim.sgd.SGD makes another step"),
+        (MuonConfig(), lambda model: SkippingAdamW(model.parameters()), "SkippingAdamW makes another step"),
         (MuonConfig(), lambda model: torch.optim.Adam(model.parameters(), weight_decay=0.1), "adds its weight decay"),
         (MuonConfig(), lambda model: adamw(model, maximize=True), "maximizes"),
         (MuonConfig(), lambda model: adamw(copy.deepcopy(model)), "and not copies of them"),
@@ -226,9 +282,17 @@ class Container(torch.optim.Optimizer):
         self.inner.step()
 
 
-def test_an_adamw_inside_a_container_gets_the_update():
+class ConfiguredAdamW(torch.optim.AdamW):
+    """Inherits the step, as torchtitan's does."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), LR, (BETA, 0.99), weight_decay=DECAY)
+
+
+@pytest.mark.parametrize("inner", [adamw, ConfiguredAdamW])
+def test_an_adamw_inside_a_container_gets_the_update(inner):
     models = network(), network()
-    for model, optimizer in zip(models, (adamw(models[0]), Container(adamw(models[1]))), strict=True):
+    for model, optimizer in zip(models, (adamw(models[0]), Container(inner(models[1]))), strict=True):
         with other_optimizer(RULES["muon"][0], model):
             for step in range(4):
                 step_on_drawn_gradients(model, optimizer, step)
@@ -302,5 +366,5 @@ def under_the_command(world):
 def test_the_command_gives_a_loop_cosmos_and_says_so(workers):
     size, said = workers(2, under_the_command)[0]
     assert size == pytest.approx(0.4 * LR, rel=1e-3)
-    assert "cosmos works inside the program's AdamW, at its rate. It updates these parameters: 945 of the role matrix" in said
+    assert "cosmos works inside the program's AdamW, at its rate. It updates these weights: 945 of the role matrix" in said
     assert "126 of the role embedding, 27 of the role head, 68 of the role bias" in said
