@@ -16,8 +16,6 @@ batches      The steps that it needs for DDP's loss, with 256 to 16,384 tokens o
 gradients    With an error in float32: the quality with 2 bits, with 2 bits a step late, and with 1 bit.
 econtrol     The same for that strategy, at its defaults.
 ef21         The same for that one.
-eight        The same for eight workers.
-all_weights  One run of SmolLM2-135M-Instruct, with all of its weights.
 
 With co2 and gossip at their defaults and their best rates, against the plain optimizer:
 

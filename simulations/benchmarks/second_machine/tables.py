@@ -6,13 +6,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from disttrain.cli.comparing.results import share_of_gain
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
-from simulations.benchmarks.second_machine.methods import GRADIENTS, LAYERS, QUANTIZED, THIN, THINNEST, TWO_BITS, WIDE, Method
-from simulations.benchmarks.second_machine.study import SEEDS, NotMeasured, Study
+from simulations.benchmarks.second_machine.methods import GRADIENTS, LAYERS, QUANTIZED, THIN, THINNEST, WIDE, Method
+from simulations.benchmarks.second_machine.study import NotMeasured, Study
 from simulations.benchmarks.second_machine.tasks import (
-    ALL_OF_A_REAL_MODEL,
     AT_DEFAULTS,
     BATCHES,
     CASES,
@@ -115,13 +113,6 @@ def steps_to_ddps_loss(strategy: str, study: Study, case: Case) -> str:
     return f"{more_steps(*map(fmean, losses)):.2f} ({min(by_seed):.2f} to {max(by_seed):.2f})"
 
 
-def one_run(study: Study, case: Case) -> str:
-    """A real model takes too long for a search and for several seeds. All three have the case's rate."""
-    alone, ddp = (methods.plain(case, machines)[0]._replace(lr=case.first_rate, seed=SEEDS[0]) for machines in (1, 2))
-    losses = [study.outcome(each).loss for each in (alone, ddp, ddp._replace(strategy=TWO_BITS, workers=2))]
-    return f"{', '.join(f'{each:.4f}' for each in losses)}: {share_of_gain(*losses):.2f}"
-
-
 def at(budget: float) -> str:
     return f"at {budget:g} bit{'s' * (budget != 1)}"
 
@@ -162,10 +153,8 @@ TABLES = {
     "batches": Table(BATCHES, STEPS_TO_DDPS_LOSS),
     "econtrol": Table([CASES[0], *CASES[3:]], of_gradients({"`econtrol`": "name=econtrol"})),
     "ef21": Table(CASES[:1], of_gradients({"`ef21`": "name=ef21"})),
-    "eight": Table([OF_EIGHT], of_gradients({"2 bits": TWO_BITS}, workers=8)),
     "layers": Table([OF_EIGHT, CASES[0]], of_gradients(LAYERS, tunes=True)),
     "layers_of_eight": Table([OF_EIGHT, FINE_TUNING_OF_EIGHT], of_gradients(LAYERS, workers=8, tunes=True)),
-    "all_weights": Table([ALL_OF_A_REAL_MODEL], {"losses of one worker, DDP and 2 bits: quality": one_run}),
 }
 
 
