@@ -40,7 +40,6 @@ def gpt(width: int, layers: int) -> Task:
 
 TASKS = {
     "gpt128": gpt(128, 2),
-    "gpt192": gpt(192, 4),
     "gpt256": gpt(256, 7),
     "scratch": from_scratch(64),
     "scratch128": from_scratch(128),

@@ -30,9 +30,8 @@ PROGRAM = ("-m", "simulations.benchmarks.swap.program")
 HOSTS = 2
 WAITING = 0.8
 SHORT_STEPS = 30
-FIRST_RATE = 4e-3
-OURS = {"strategy.name=quantized": STEPS, "optimizer.name=cosmos": FEWER_STEPS}
-"""The settings of `disttrain attach`, and their steps."""
+FIRST_RATE = 2e-3
+SETTING = "optimizer.name=cosmos"
 
 
 class Runs(NamedTuple):
@@ -66,9 +65,9 @@ def rows(runs: Runs) -> Iterator[list[str]]:
         return [method, f"{bits:.1f}", str(steps), f"{loss:.3f}", *times]
 
     yield row(f"FSDP2 at {lr:g}, on {link}", bits_of(slow), STEPS, whole, slow.step_seconds)
-    for setting, steps in OURS.items():
-        ours = [runs.run(steps, lr, seed, link, setting) for seed in SEEDS]
-        yield row(f"`{setting}`", fmean(map(bits_of, ours)), steps, mean_loss(ours), median(each.step_seconds for each in ours))
+    ours = [runs.run(FEWER_STEPS, lr, seed, link, SETTING) for seed in SEEDS]
+    seconds = median(each.step_seconds for each in ours)
+    yield row(f"`{SETTING}`", fmean(map(bits_of, ours)), FEWER_STEPS, mean_loss(ours), seconds)
 
 
 def main() -> int:

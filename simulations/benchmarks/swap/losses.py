@@ -1,6 +1,6 @@
 """In how many steps does COSMOS inside a program's AdamW reach that AdamW's loss, and what does it do to a pretrained model?
 
-    python -m simulations.benchmarks.swap.losses [--known] [scratch-small ... ratios fine-tuning dpo smollm norms]
+    python -m simulations.benchmarks.swap.losses [--known] [scratch-small scratch-large ratios fine-tuning dpo smollm norms]
 
 AdamW gets a search of rates on a seed of its own, and COSMOS takes the rate that is found. From scratch, COSMOS has a whole
 schedule of fewer steps. Its steps to AdamW's loss then follow by the slope between AdamW's losses with all steps and with half.
@@ -32,7 +32,7 @@ SEEDS = (31, 32, 33)
 BLOCKS = (2, 8, 16)
 STEPS, FEWER_STEPS = 300, 180
 RATIOS = (0.1, 0.2, 0.4, 0.8)
-SMALL, MIDDLE, LARGE = Case("gpt128", "adamw", 4e-3), Case("gpt192", "adamw", 2e-3), Case("gpt256", "adamw", 1e-3)
+SMALL, LARGE = Case("gpt128", "adamw", 4e-3), Case("gpt256", "adamw", 1e-3)
 PYTHIA = Case("all", "adamw", 1e-4)
 FIRST_RATE_OF_DPO = 1.6e-5
 """This small model's best rate is far above the one that recipes for large models have."""
@@ -125,7 +125,6 @@ def norms(study: Study) -> Iterator[str]:
 
 TABLES: dict[str, Callable[[Study], Iterator[str]]] = {
     "scratch-small": partial(from_scratch, SMALL),
-    "scratch-middle": partial(from_scratch, MIDDLE),
     "scratch-large": partial(from_scratch, LARGE),
     "ratios": ratios,
     "fine-tuning": partial(fine_tuning, PYTHIA, 256),
