@@ -129,6 +129,7 @@ class COSMOS(OrthogonalMomentum):
         state["second"] = torch.lerp(state["second"], projected.square(), 1 - beta2)
         # Newton–Schulz normalises its input, so it needs no bias correction.
         biased = torch.lerp(g, momentum, beta1) if group["nesterov"] else momentum  # Ĝ times `bias`
+        del g  # the first step's is a copy
         in_basis = product(biased, basis)
         denominator = (state["second"] / (1 - beta2**step)).sqrt()
         denominator = denominator.maximum(LEAST_DENOMINATOR * denominator.amax((-2, -1), keepdim=True))
@@ -140,7 +141,7 @@ class COSMOS(OrthogonalMomentum):
             residual = add_product(biased, in_basis, basis.mT, beta=1, alpha=-1)  # biased − in_basis · Uᵀ
             del biased  # Newton–Schulz needs the memory
             add_residual_(direction, residual, _norm(in_basis), group)
-        return direction.mul_(_over_norm(_size(g), direction))
+        return direction.mul_(_over_norm(_size(direction), direction))
 
     def scale(self, m: int, n: int, group: dict[str, Any]) -> float:
         return float(group["lr_ratio"])
