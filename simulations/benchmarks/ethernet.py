@@ -1,11 +1,9 @@
 """How soon is DDP's final loss reached over a link on which DDP waits? Ours, beside torch's DDP and its hooks.
 
-    sudo python -m simulations.benchmarks.ethernet [slow | gigabit] [--steps 128] [--seeds 3] [--folder FOLDER]
+    sudo python -m simulations.benchmarks.ethernet [--steps 128] [--seeds 3] [--folder FOLDER]
 
-Two real processes train a PLM:
-
-slow     Each has 4,096 tokens in a step. The link is chosen so that DDP waits four fifths of the time.
-gigabit  The link has 1 Gbit/s. The model is so large, beside its 128 tokens in a step, that DDP waits about half of the time.
+Two real processes train a PLM over 1 Gbit/s. The model is so large, beside a worker's 128 tokens in a step, that DDP waits about
+half of the time.
 
 No method's loss depends on the link, so each has two kinds of run: whole ones without a network for the loss, and short ones
 under `disttrain emulate` for the time of a step, in which the methods take turns. A method that ends behind DDP needs more steps,
@@ -23,9 +21,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from disttrain.core.quantities import PAYLOAD_SHARE, parse_bit_rate
 from disttrain.recording.run_folder import read_metrics, read_object
-from disttrain.strategies import CompressedConfig
 from simulations.shared import gain
 from simulations.shared.emulated_runs import EmulatedRun
 from simulations.shared.learning_rates import TUNING_SEED, best_rate
@@ -33,31 +29,19 @@ from simulations.shared.places import CONFIGS, ROOT
 from simulations.shared.tables import markdown
 
 SETTINGS = (
-    "model.layers=2 data.sequence_length=64 optimizer.name=adamw training.shares=equal launch.threads=1 "
+    "model.layers=2 model.width=384 model.heads=6 data.sequence_length=64 optimizer.name=adamw "
+    "training.batch_size=4 training.shares=equal launch.threads=1 "
     "training.validate_every=0 checkpoint.every=0 recording.report=false imports=[simulations.benchmarks.torch_hooks]"
 )
 RANKS = (4, 8, 16)
 TIMED_STEPS, TURNS = 14, 3
-WAITING = 0.8
-DDP, TWO_BITS = "name=ddp", "name=compressed compressor.name=row_column"
-OF_TORCH = {"torch's DDP": DDP, "its bf16 hook": "name=torch_hook hook=bf16"}
-
-
-class Scenario(NamedTuple):
-    settings: str
-    first_rate: float
-    ours: dict[str, str]
-    link: str | None = None
-
-
-SCENARIOS = {
-    "slow": Scenario("training.batch_size=128", 4e-3, {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1"}),
-    "gigabit": Scenario("training.batch_size=4 model.width=384 model.heads=6", 1e-3, {"4 bits": "name=quantized"}, link="1gbit"),
-}
+LINK = "1gbit"
+FIRST_RATE = 1e-3
+DDP = "name=ddp"
+AT_DDPS_RATE = {"torch's DDP": DDP, "its bf16 hook": "name=torch_hook hook=bf16", "`quantized`": "name=quantized"}
 
 
 class Runs(NamedTuple):
-    settings: str
     folder: Path
     steps: int
 
@@ -67,7 +51,7 @@ class Runs(NamedTuple):
             shutil.rmtree(run, ignore_errors=True)
             verb, *options = command.split()
             of_strategy = [f"strategy.{each}" for each in strategy.split()]
-            words = [*self.settings.split(), *of_strategy, *settings, f"run.directory={run}"]
+            words = [*SETTINGS.split(), *of_strategy, *settings, f"run.directory={run}"]
             start = [sys.executable, "-m", "disttrain", verb, str(CONFIGS / "quickstart.yaml"), "--workers", "2", *options]
             if (done := subprocess.run([*start, *words], cwd=ROOT, capture_output=True, text=True)).returncode:
                 sys.exit(f"{done.stdout}{done.stderr}")
@@ -80,7 +64,6 @@ class Runs(NamedTuple):
 
     def timed(self, strategy: str, bandwidth: str | None, turn: int = 0) -> EmulatedRun:
         command = "train" if bandwidth is None else f"emulate --bandwidth {bandwidth}"
-        strategy = strategy.replace("delay=1", "delay=1 delay_after=1")
         run = self._run(command, strategy, f"training.steps={TIMED_STEPS}", f"training.seed={turn}", "recording.log_every=2")
         return EmulatedRun(list(read_metrics(run / "metrics.jsonl")), {}, [])
 
@@ -93,37 +76,31 @@ class Runs(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("scenario", nargs="?", choices=SCENARIOS, default="slow")
     parser.add_argument("--steps", type=int, default=128)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--folder", type=Path, default=ROOT / "runs" / "ethernet")
     options = parser.parse_args()
-    scenario = SCENARIOS[options.scenario]
-    runs = Runs(f"{SETTINGS} {scenario.settings}", options.folder.resolve() / options.scenario, options.steps)
+    runs = Runs(options.folder.resolve(), options.steps)
     seeds = list(range(options.seeds))
 
-    free = runs.timed(DDP, None)
-    link = scenario.link or f"{8 * free.wire_bytes / PAYLOAD_SHARE / (free.step_seconds * WAITING / (1 - WAITING)) / 1e6:.0f}mbit"
-    rate = best_rate(lambda lr: runs.loss(DDP, lr, TUNING_SEED), scenario.first_rate)
+    rate = best_rate(lambda lr: runs.loss(DDP, lr, TUNING_SEED), FIRST_RATE)
     power_sgd = min(
         (f"name=torch_hook hook=power_sgd rank={rank}" for rank in RANKS),
-        key=lambda each: runs.timed(each, link).step_seconds * runs.more_steps(each, rate, rate, [TUNING_SEED]),
+        key=lambda each: runs.timed(each, LINK).step_seconds * runs.more_steps(each, rate, rate, [TUNING_SEED]),
     )
-    methods = {name: (strategy, rate) for name, strategy in (OF_TORCH | scenario.ours).items()}
+    methods = {name: (strategy, rate) for name, strategy in AT_DDPS_RATE.items()}
     tuned = power_sgd, best_rate(lambda lr: runs.loss(power_sgd, lr, TUNING_SEED), rate)
     methods[f"torch's PowerSGD hook, {power_sgd.split()[-1]}"] = tuned
-    over_links = [(DDP, None), *((strategy, link) for strategy, _ in methods.values())]
+    over_links = [(DDP, None), *((strategy, LINK) for strategy, _ in methods.values())]
     turns = [[runs.timed(*each, turn) for each in over_links] for turn in range(1, 1 + TURNS)]
     free, *medians = (sorted(each, key=lambda run: run.step_seconds)[TURNS // 2] for each in zip(*turns, strict=True))
     rows = []
     for (name, (strategy, lr)), timed in zip(methods.items(), medians, strict=True):
         loss, step = fmean(runs.loss(strategy, lr, seed) for seed in seeds), timed.step_seconds
-        sending = 8 * timed.wire_bytes / PAYLOAD_SHARE / parse_bit_rate(link)
-        start = sending * CompressedConfig().delay_after / runs.steps * ("delay=1" in strategy)  # these steps hide nothing
         waiting, steps = timed.exposed_seconds / step, runs.more_steps(strategy, lr, rate, seeds)
-        ratio = (steps * step + start) / free.step_seconds
+        ratio = steps * step / free.step_seconds
         rows.append((name, f"{lr:g}", f"{loss:.3f}", f"{1e3 * step:.0f} ms", f"{waiting:.0%}", f"{ratio:.2f}"))
-    print(f"The link has {link}. Without it, a step of DDP takes {1e3 * free.step_seconds:.0f} ms.\n")
+    print(f"Without the link, a step of DDP takes {1e3 * free.step_seconds:.0f} ms.\n")
     print(markdown(("method", "rate", "loss", "step", "waiting", "time to DDP's loss, over DDP's without a network"), rows))
 
 

@@ -2,9 +2,11 @@
 
 import re
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
+from disttrain.strategies.auto.gradients import SHARES, Gradients
 from simulations.benchmarks import fedamd_rounds
 from simulations.benchmarks.second_machine.study import Study
 from simulations.benchmarks.second_machine.tables import TABLES
@@ -14,7 +16,7 @@ from tests.manual.terminal import Terminal
 README = (ROOT / "README.md").read_text()
 COLUMNS = {
     "quantized": ("quantized", "quality, 4 bits"),
-    "econtrol": ("econtrol", "quality, `econtrol`"),
+    "econtrol": ("feedback", "quality, `econtrol`"),
     "ef21": ("ef21", "quality, `ef21`"),
     "co2": ("layers", "quality, `co2`"),
     "gossip": ("layers", "quality, `gossip`"),
@@ -43,6 +45,15 @@ def stored_column(name, column):
 def test_a_quality_is_that_of_the_stored_outcomes(strategy):
     shares = sorted(stored_column(*COLUMNS[strategy]).values(), key=float)
     assert result_of(strategy) == (f"{shares[0]} to {shares[-1]}" if len(shares) > 1 else f"{shares[0]}, in one task")
+
+
+@pytest.mark.parametrize(
+    ("way", "table", "bits"),
+    [("FOUR_BITS", "quantized", "4 bits"), ("TWO_BITS", "quantized", "2 bits"), ("LATE", "feedback", "2 bits, a step late")],
+)
+def test_auto_expects_the_qualities_of_the_stored_outcomes(way, table, bits):
+    measured = fmean(map(float, stored_column(table, f"quality, {bits}").values()))
+    assert SHARES[Gradients[way]] == pytest.approx(measured, abs=0.03)
 
 
 def test_the_optimizers_losses_are_those_of_the_stored_outcomes():

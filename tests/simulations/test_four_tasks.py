@@ -11,8 +11,8 @@ from simulations.benchmarks.four_tasks.training import ALONE, DDP, TASKS, Outcom
 from simulations.benchmarks.four_tasks.workers import Workers
 from tests.history import ROOT
 
-BEST_RATES = {ALONE: 1, DDP: 2, "quantized": 4, "econtrol": 0.25, "co2": 2.8, "gossip": 1}
-LOWEST_LOSSES = {ALONE: 20, DDP: 10, "quantized": 10, "econtrol": 12, "co2": 15, "gossip": 25}
+BEST_RATES = {ALONE: 1, DDP: 2, "quantized": 4, "co2": 2.8, "gossip": 0.25}
+LOWEST_LOSSES = {ALONE: 20, DDP: 10, "quantized": 10, "co2": 15, "gossip": 25}
 
 
 def parabola(training):
@@ -26,7 +26,7 @@ def test_each_method_has_its_best_rate_but_quantized_has_ddps(tmp_path, has_rewa
     study = Study(tmp_path / "outcomes.jsonl", parabola)
     assert {method: study.rate(task, method) for method in BEST_RATES} == BEST_RATES | {"quantized": 2}
     cells = tables.shares(study, [task]).splitlines()[-1].split(" | ")
-    assert [cell.split()[0] for cell in cells[3:]] == ["0.90", "0.80", "0.50", "−0.50"]
+    assert [cell.split()[0] for cell in cells[3:]] == ["0.90", "0.50", "−0.50"]
 
 
 @pytest.mark.parametrize("sign", [1, -1])

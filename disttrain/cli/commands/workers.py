@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -174,7 +175,8 @@ def emulate(
     however it ends.
 
     In place of a config, takes a Python script of your own, whose arguments follow --. Its process group has to use gloo.
-    Only the first worker prints to the terminal; the others' output is in runs/NAME/logs.
+    Only the first worker prints to the terminal; the others' output is in runs/NAME/logs. To give the script a strategy, write
+    disttrain attach before the whole command.
 
     Args:
         bandwidth: Of each worker's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each worker.
@@ -193,6 +195,9 @@ def emulate(
         if step_time is not None or speeds is not None:
             option = "--speeds" if step_time is None else "--step-time"
             raise UserError(f"{option} takes a config: what a script computes in its own loop is not emulated")
+        for setting in (each for each in overrides if each.startswith(("strategy.", "optimizer.")) and "--" not in sys.argv):
+            raise UserError(f"{setting} is a setting of a config, and {path} is a script: write `disttrain attach {setting}` "
+                            "before this whole command. If it is the script's own argument, put it after --")  # fmt: skip
         check_machine()
         folder = RunFolder(_scripts_folder(path, overrides))
         return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)

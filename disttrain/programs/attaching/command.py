@@ -32,7 +32,8 @@ def _run(command: Sequence[str], overrides: tuple[str, ...], join: str | None, n
     secrets = _secrets_of(join, name)
     strategy = checked_strategy(overrides, joins=join is not None)
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        logger.info(f"the command will get the strategy {strategy}")
+        optimizers = [each.removeprefix("optimizer.name=") for each in overrides if each.startswith("optimizer.name=")]
+        logger.info(" and the optimizer ".join([f"the command will get the strategy {strategy}", *optimizers[-1:]]))
     with tempfile.TemporaryDirectory(prefix="disttrain-") as folder:
         instructions = Instructions("attach", folder, overrides, joins=join is not None, site_name=name)
         lookout = Lookout(instructions.receipt)

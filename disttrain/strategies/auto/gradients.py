@@ -44,7 +44,7 @@ TEXTS = {
     Gradients.LATE: "gradients in 2 bits, applied a step later, as quantized bits=2 delay=1 does",
 }
 SHARES = {Gradients.EXACT: 1.0, Gradients.CAST: 1.0, Gradients.FOUR_BITS: 0.98, Gradients.TWO_BITS: 0.93, Gradients.LATE: 0.89}
-"""How much of DDP's gain in loss over one machine each way keeps, averaged over the tasks of the benchmark ``second_machine``."""
+"""How much of DDP's gain in loss over one machine each way keeps: within 0.03, the means of the benchmark ``second_machine``."""
 DELAY_BYTES = 12
 """The most memory that the delay needs for each parameter. No other way needs more than 2."""
 SAME_RECIPE = "your recipe stays as it is: keep the learning rate and the schedule that you would use with DDP"

@@ -3,7 +3,7 @@
     python -m simulations.benchmarks.four_tasks [TABLE ...] [--tasks dpo ...] [--folder FOLDER] [--known]
 
 gains     The sizes of the tasks, and what torch's DDP on two workers gains over one worker.
-shares    The quality (1 = DDP, 0 = one worker) of quantized, econtrol, co2 and gossip.
+shares    The quality (1 = DDP, 0 = one worker) of quantized, co2 and gossip.
 rates     The learning rate of each method.
 noise     quantized with ten seeds, in the tasks in which it keeps less than 0.95 with three.
 

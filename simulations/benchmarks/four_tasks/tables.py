@@ -9,7 +9,7 @@ from simulations.benchmarks.four_tasks.training import ALONE, DDP, Task
 from simulations.shared.gain import share_with_range, with_scale
 from simulations.shared.tables import markdown
 
-LAYERS = ("quantized", "econtrol", "co2", "gossip")
+LAYERS = ("quantized", "co2", "gossip")
 HEADS = ("task", "one worker", "DDP")
 MORE_SEEDS = range(10)
 LEVEL_WITH_DDP = 0.95

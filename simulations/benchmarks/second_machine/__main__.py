@@ -10,12 +10,11 @@ real    SmolLM2-135M-Instruct with LoRA, as `disttrain init finetune` trains it.
 
 With gradients in few bits and DDP's own recipe, on a link that carries them:
 
-quantized    The quality of that strategy with 4 bits and with 2.
-sixteen      The same for sixteen workers.
-batches      The steps that it needs for DDP's loss, with 256 to 16,384 tokens of a worker in a step.
-gradients    With an error in float32: the quality with 2 bits, with 2 bits a step late, and with 1 bit.
-econtrol     The same for that strategy, at its defaults.
-ef21         The same for that one.
+quantized  The quality of that strategy with 4 bits and with 2.
+sixteen    The same for sixteen workers.
+batches    The steps that it needs for DDP's loss, with 256 to 16,384 tokens of a worker in a step.
+feedback   The quality of econtrol, and of 2 bits that are applied a step late.
+ef21       The same for that strategy.
 
 With co2 and gossip at their defaults and their best rates, against the plain optimizer:
 

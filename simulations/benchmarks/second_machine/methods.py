@@ -70,9 +70,8 @@ def plain(case: Case, machines: int) -> list[Training]:
     return without_a_network(case, machines)[:1]
 
 
-TWO_BITS = "name=compressed compressor.name=row_column"
 QUANTIZED = {"4 bits": "name=quantized", "2 bits": "name=quantized bits=2"}
-GRADIENTS = {"2 bits": TWO_BITS, "2 bits, a step late": f"{TWO_BITS} delay=1", "1 bit": f"{TWO_BITS} compressor.bits=1"}
+WITH_ERROR_FEEDBACK = {"`econtrol`": "name=econtrol", "2 bits, a step late": "name=quantized bits=2 delay=1"}
 LAYERS = {"`co2`": "name=co2", "`gossip`": "name=gossip"}
 """At their defaults, they have no outer step that would help one worker too."""
 NAMES = (

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from disttrain.worlds.process.start import start_cpu
 from simulations.benchmarks.second_machine import methods, speeds
-from simulations.benchmarks.second_machine.methods import GRADIENTS, LAYERS, QUANTIZED, THIN, THINNEST, WIDE, Method
+from simulations.benchmarks.second_machine.methods import LAYERS, QUANTIZED, THIN, THINNEST, WIDE, WITH_ERROR_FEEDBACK, Method
 from simulations.benchmarks.second_machine.study import NotMeasured, Study
 from simulations.benchmarks.second_machine.tasks import (
     AT_DEFAULTS,
@@ -147,11 +147,10 @@ TABLES = {
     "rates": Table(CASES, RATES),
     "sizes": Table(GROWING, BASELINES | shares("`auto`", methods.auto, THIN)),
     "real": Table([REAL], BASELINES | shares("`auto`", methods.auto, WIDE) | ONCE),
-    "gradients": Table(CASES, of_gradients(GRADIENTS)),
     "quantized": Table(CASES, of_gradients(QUANTIZED)),
     "sixteen": Table([OF_EIGHT, FINE_TUNING_OF_EIGHT], of_gradients(QUANTIZED, workers=16)),
     "batches": Table(BATCHES, STEPS_TO_DDPS_LOSS),
-    "econtrol": Table([CASES[0], *CASES[3:]], of_gradients({"`econtrol`": "name=econtrol"})),
+    "feedback": Table([CASES[0], *CASES[3:]], of_gradients(WITH_ERROR_FEEDBACK)),
     "ef21": Table(CASES[:1], of_gradients({"`ef21`": "name=ef21"})),
     "layers": Table([OF_EIGHT, CASES[0]], of_gradients(LAYERS, tunes=True)),
     "layers_of_eight": Table([OF_EIGHT, FINE_TUNING_OF_EIGHT], of_gradients(LAYERS, workers=8, tunes=True)),

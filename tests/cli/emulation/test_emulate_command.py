@@ -88,6 +88,15 @@ def test_mistakes_are_told_before_anything_is_made(tmp_path, capsys, arguments, 
     assert not (tmp_path / "run").exists()
 
 
+def test_a_strategy_is_not_silently_passed_to_a_script(capsys, monkeypatch):
+    words = ["emulate", "missing.py", "--workers", "2", "--bandwidth", "1mbit"]
+    for more, is_refused in ((["strategy.name=quantized"], True), (["--", "strategy.name=quantized"], False)):
+        monkeypatch.setattr("sys.argv", ["disttrain", *words, *more])
+        with pytest.raises(SystemExit, match="2"):
+            main()
+        assert ("write `disttrain attach strategy.name=quantized` before" in capsys.readouterr().err) == is_refused
+
+
 def test_what_a_script_computes_is_not_emulated(capsys):
     with pytest.raises(SystemExit) as exit_:
         main(["emulate", "train.py", "--workers", "2", "--bandwidth", "1mbit", *EMULATED])
