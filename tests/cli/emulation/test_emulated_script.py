@@ -94,7 +94,8 @@ def test_each_worker_is_a_host_so_that_a_sharded_model_sends_few_bits(tmp_path):
     assert code == 0, error
     assert "stays sharded over 2 processes in 2 hosts" in error
     bytes_of_fsdp = 40 * 4 * 512 * 512  # half of the weights, and half of the gradients
-    assert max(emulation.report()["sent_bytes"]) < bytes_of_fsdp / 3
+    bits = 5 + 21  # of a gradient with its scales, and of the exact change of a weight in float32
+    assert max(emulation.report()["sent_bytes"]) < bytes_of_fsdp * bits / (32 + 32)
 
 
 @needs_root
