@@ -130,11 +130,20 @@ def gpus_with_nccl(version=torch.__version__, uuid=None, patience=timedelta(seco
             register(group, backends, device_id or bound)
         return group
 
+    def split_with_gloo(parent_pg, split_ranks, timeout=None, **_):
+        gpu.split()
+        with replaced(parent_pg, "bound_device_id", None):
+            groups = [new_group(ranks, timeout, "gloo") for ranks in split_ranks]
+        [own] = [each for each in groups if isinstance(each, dist.ProcessGroup)]
+        register(own, backends_of(parent_pg), parent_pg.bound_device_id)
+        return own
+
     fakes = {
         "torch.__version__": version,
         "torch.distributed.init_process_group": init_with_gloo,
         "torch.distributed.new_group": new_with_gloo,
         "torch.distributed.device_mesh.new_group": new_with_gloo,
+        "torch.distributed.device_mesh.split_group": split_with_gloo,
         "torch.distributed.device_mesh.get_backend": lambda group=None: "nccl" if "nccl" in backends_of(group) else "gloo",
         "torch.distributed.get_backend_config": backends_of,
         "torch.distributed.is_nccl_available": lambda: True,

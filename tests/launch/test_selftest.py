@@ -30,7 +30,8 @@ def on_a_fake_gpu(name, capability, folder):
     if name == "trainer":
         import_module("disttrain.cli.selftest.trainer")  # or it would look for a real GPU's libraries
         import_module("accelerate.state").get_torch_accelerator_backend = lambda: ("cuda", torch.cuda)
-    with machine(FakeCuda(capability, counts_memory=name == "trainer")) as gpu:
+    alone = machine(FakeCuda(capability, counts_memory=name == "trainer"))
+    with gpus_with_nccl(capability=capability) if name == "config" else alone as gpu:  # a config's run makes a group for nccl
         return CHECKS[name].run(CUDA), gpu.dtypes
 
 

@@ -199,7 +199,7 @@ def test_a_config_learns_as_whole_hosts_do_and_resumes_on_equal_hosts_only(launc
     assert "auto has chosen gradients in 4 bits in every step" in console(tmp_path / "straight")
     assert distance(tmp_path / "straight", tmp_path / "halves") == 0
     assert not simulate(config, tmp_path / "rows", "--workers", "2", "--gradients", "loop", *whole)
-    expected = pytest.approx(records(tmp_path / "straight", "loss"), rel=0.01)
+    expected = pytest.approx(records(tmp_path / "straight", "loss"), rel=0.02)  # shards round in tiles of their own
     assert records(tmp_path / "rows", "loss") == expected
 
     resumed = [("fewer", SHARDED, *whole, RESUME)]

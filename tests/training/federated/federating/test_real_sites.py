@@ -177,7 +177,7 @@ def test_no_mistake_of_one_site_harms_the_others(sites):
     assert "data has no samples" in ended(sites.site("west", net=net, data=[]), 2)
     assert "one number" in ended(sites.site("west", net=net, loss=nn.CrossEntropyLoss(reduction="none")), 2)
     assert "owner decides" in ended(sites.site("west", "federated.lr=1", net=net), 2)
-    assert "bring their own model" in ended(sites.start("west", "join", sites.line_of("west"), "data.max_bytes=1MB"), 2)
+    assert "bring their own model" in ended(sites.start("west", "join", sites.line_of("west"), "data.max_bytes=3MB"), 2)
     sites.release()
     told, *_ = finish(owner, *programs)
     assert "the first weights of site east are incomplete, or not finite" in told
