@@ -19,6 +19,9 @@ from disttrain.worlds.process.start import avoid_broken_amx, keep_freed_memory, 
 
 SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml
 
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > SLOW_TEST_SECONDS:  # Hugging Face's client overflows at some weeks
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(SLOW_TEST_SECONDS)
+
 settings.register_profile("disttrain", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("disttrain")
 torch.set_num_threads(1)

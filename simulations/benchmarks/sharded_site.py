@@ -66,7 +66,7 @@ def in_a_loop(attaches: bool, folder: Path, options: argparse.Namespace) -> floa
 def by_a_config(folder: Path, options: argparse.Namespace) -> float:
     config = {
         "model": {"name": "plm", "heads": 8, "width": options.width, "layers": options.layers},
-        "data": {"name": "python_source", "sequence_length": TOKENS, "max_bytes": "400kB", "validation_ratio": 0.2},
+        "data": {"name": "python_source", "sequence_length": TOKENS, "max_bytes": "2MB", "validation_ratio": 0.2},
         "optimizer": {"name": "cosmos"},
         "strategy": {"name": "auto"},
         "training": {"sharding": "fsdp", "steps": STEPS, "batch_size": options.rows, "validate_every": 0},

@@ -54,7 +54,7 @@ def compare(names: list[str]) -> dict[str, tuple[int, int]]:
     found = {}
     with TemporaryDirectory() as folder:
         transformers.LlamaForCausalLM(transformers.LlamaConfig(**LLAMA)).bfloat16().save_pretrained(folder)
-        data = {"name": "python_source", "max_bytes": "400kB", "validation_ratio": 0.2, "tokenizer": "bytes"}
+        data = {"name": "python_source", "max_bytes": "2MB", "validation_ratio": 0.2, "tokenizer": "bytes"}
         file = Path(folder) / "run.yaml"
         file.write_text(json.dumps({"model": {"name": "huggingface", "path": folder}, "data": data}))
         for name in names:

@@ -85,7 +85,7 @@ def test_the_page_has_the_table_of_the_stored_outcomes(recipe):
 @pytest.mark.slow
 def test_all_stages_run_once(recipe, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recipe, "is_good", lambda line: len(line.split()) % 2 == 0)  # after two steps, no model writes Python
+    monkeypatch.setattr(recipe, "is_good", lambda line: sum(line.encode()) % 2 == 0)  # after two steps, no model writes Python
     for name in ("own_pairs", "report"):
         monkeypatch.setattr(recipe, name, partial(getattr(recipe, name), prompts=30))
     monkeypatch.setattr(sys, "argv", ["run.py", "strategy.name=ddp", "training.steps=2"])

@@ -24,7 +24,7 @@ training: {steps: 480, batch_size: 16}
 
 def test_a_layer_that_does_harm_is_named_without_being_asked_for(compared):
     Path("plm.yaml").write_text(PLM)
-    harmful = "co2 period=12 outer_momentum=0.2 penalty=gap"
+    harmful = "co2 period=12 outer_momentum=0.8 penalty=gap"
     result = compared("--row", harmful, "--row", "dpsgd", "--keep-rate", "--step-time", "20ms", config="plm.yaml")
     assert result.rows[harmful]["share"] < 0
     assert re.search(rf"^harm +'{harmful}' ends (worse|no better) than one worker alone", result.output, re.MULTILINE)

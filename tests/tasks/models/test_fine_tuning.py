@@ -184,7 +184,6 @@ def with_a_hub_of_its_own(endpoints, cache, *arguments):
 
     rank = RankInfo.from_environment().rank
     constants.ENDPOINT = endpoints[rank]
-    constants.HF_HUB_ETAG_TIMEOUT = constants.DEFAULT_ETAG_TIMEOUT  # the client overflows if the machine's is very long
     constants.HUGGINGFACE_CO_URL_TEMPLATE = endpoints[rank] + "/{repo_id}/resolve/{revision}/{filename}"
     file_download.HUGGINGFACE_CO_URL_TEMPLATE = constants.HUGGINGFACE_CO_URL_TEMPLATE  # its own copy, before 1.0
     constants.HF_HUB_CACHE = constants.HF_ASSETS_CACHE = str(cache / str(rank))
