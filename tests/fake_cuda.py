@@ -38,7 +38,6 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
-from disttrain.core.older_torch import may_round_products
 from disttrain.worlds.world import LaneThread
 
 aten = torch.ops.aten
@@ -274,7 +273,9 @@ class FakeCuda(TorchDispatchMode):
 
     @property
     def _has_tf32(self) -> bool:
-        return self.device == CUDA and self.capability >= (8, 0) and may_round_products("cuda")
+        switches = torch.backends.cuda.matmul  # read here, because `gpu_step --commit` uses this file with earlier releases
+        is_on = switches.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else switches.allow_tf32
+        return self.device == CUDA and self.capability >= (8, 0) and is_on
 
     def _check(self, name: str, args: Any, kwargs: dict[str, Any], flat: list[Any], lands_here: bool) -> None:
         """Notes what makes the host wait; raises a RuntimeError for mixed devices."""

@@ -15,7 +15,7 @@
     python -m simulations.benchmarks.gpu_step picture              draws quantized beside torch, for the README
     python -m simulations.benchmarks.gpu_step llama-8b --sharded --set delay=1 --links 10 --explain
     python -m simulations.benchmarks.gpu_step tiny --strategy co2 --sanitize
-    python -m simulations.benchmarks.gpu_step times --commit 0c2bfdd
+    python -m simulations.benchmarks.gpu_step times --commit HEAD~1
 
 The method, and what is not modelled, stand in simulations/benchmarks/README.md.
 """

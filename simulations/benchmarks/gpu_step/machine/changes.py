@@ -5,17 +5,18 @@ A shard has changed if any kernel has written to its memory. It then needs the b
 
 from collections.abc import Callable
 from functools import partial
-from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+import disttrain
 from simulations.benchmarks.gpu_step.machine.tensors import memory_of
 
 
 def install(learning_rate: float) -> None:
-    if find_spec("disttrain.routes") is None:
+    if not Path(disttrain.__file__).with_name("routes").is_dir():  # an import would find that of an editable installation
         return  # the product of this checkout rounds the weights
     from disttrain.compression.exact.sizes import bits_at
     from disttrain.routes.shard_exchange.hosts import HostGroups

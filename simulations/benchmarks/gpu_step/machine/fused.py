@@ -5,7 +5,7 @@ sanitizer takes a kernel to touch all of a tensor of which it touches some rows.
 """
 
 import os
-from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -39,7 +39,7 @@ def install(has_triton: bool) -> None:
     on_gpu.why_unavailable = lambda: None
     start_check.check_kernels = lambda *_: None
     launches.run = _run
-    if find_spec("disttrain.compression.exact") is not None:
+    if Path(launches.__file__).parents[1].joinpath("exact").is_dir():
         from disttrain.compression.exact import backends, code, launches as exact_launches
 
         code.why_unavailable = lambda: None
