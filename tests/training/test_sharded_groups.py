@@ -21,6 +21,7 @@ from disttrain.routes.fsdp2.building import blocks_of
 from disttrain.strategies import CO2Config
 from disttrain.tasks.models.gpt import Gpt
 from disttrain.tasks.models.transformer import Sizes
+from disttrain.worlds.shards import Holders
 from tests.parity import loss
 from tests.swaps import swap_to
 from tests.training.groups import run_in_groups
@@ -227,7 +228,7 @@ class Deep(nn.Module):
 
 
 def extra_memory(folder):
-    """The most memory that preparing needs besides the module, as a share of the module's."""
+    """The most memory besides the module, as a share of the module's: until it is sharded, and until it is prepared."""
 
     def most_bytes():
         return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
@@ -236,17 +237,24 @@ def extra_memory(folder):
     size = sum(p.nbytes for p in module.parameters())
     Path("/proc/self/clear_refs").write_text("5")  # forgets the maximum so far
     before = most_bytes()
-    run.prepare(module)
-    return (most_bytes() - before) / size
+    peaks, collect = [], Holders.collect
+
+    def note_and_collect(*arguments):  # the strategy's first copy of the shards
+        peaks.append(most_bytes())
+        return collect(*arguments)
+
+    with patch.object(Holders, "collect", note_and_collect):
+        run.prepare(module)
+    return [(peak - before) / size for peak in (peaks[0], most_bytes())]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.new_processes  # An earlier run may have told the allocator to keep freed memory.
 @pytest.mark.timed  # Beside other tests, the first process's peak has been higher by half of the module.
 def test_blocks_are_sharded_one_after_another(launched, tmp_path):
-    assert (
-        max(launched(2, extra_memory, tmp_path)) < 0.8
-    )  # the anchor and the vector of shards need half each, when the whole is gone
+    for sharded, prepared in launched(2, extra_memory, tmp_path):
+        assert sharded < 0.3
+        assert prepared < 1.4  # the owners' whole parameters and the anchor need half each, beside the shards and a message
 
 
 def test_blocks_are_what_module_lists_hold():

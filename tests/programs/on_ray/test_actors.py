@@ -45,6 +45,7 @@ def bits_in(output):
 @contextmanager
 def two_nodes(*before, dashboard=False):
     """Yields what their start has printed."""
+    os.environ.pop("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", None)  # an earlier test's local Ray has set it, to keep other nodes out
     common = [*before, RAY, "start", "--num-cpus=0", "--object-store-memory=100000000", "--node-ip-address=127.0.0.1"]
     head = ["--head", "--port=6380", f"--include-dashboard={dashboard}", '--resources={"a": 8}']
     try:
