@@ -22,7 +22,9 @@ from disttrain.routes.ddp.route import DDPRoute
 from disttrain.strategies import QuantizedConfig
 from disttrain.strategies.compressed import Compressed
 from disttrain.worlds import TorchWorld
+from disttrain.worlds.world import LaneThread
 from tests.driver.loops import adamw, flat, logged, results_of, small_model, started, train
+from tests.waiting import wait_until
 
 results = results_of(2)
 GRADIENTS = ("ddp", "ddp_cast", "quantized", "ef21", "econtrol", "compressed")
@@ -103,6 +105,7 @@ def bytes_of_mixed_weights():
     before = live_bytes() + sum(each.nbytes for each in model.parameters())  # DDP's buckets become visible to Python
     exchange = disttrain.attach(model, optimizer, "quantized")
     train(model, optimizer, range(3), lambda model, step: model(torch.ones(2, 64, 3, 3)).square().mean())
+    wait_until(lambda: not any(isinstance(each, LaneThread) for each in threading.enumerate()))  # it drops its last job late
     held = live_bytes() - before
     state = exchange.state_dict()
     torch.save(state, file := io.BytesIO())
