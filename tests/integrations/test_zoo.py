@@ -69,7 +69,7 @@ def trained(name, strategy, steps, optimizer="adamw"):
 results = results_of(2)
 
 
-@pytest.mark.parametrize("name", ZOO)
+@pytest.mark.parametrize("name", slow_after(len(UNLIKE), dict.fromkeys([*UNLIKE, *ZOO])))
 def test_ddp_ends_bitwise_as_torchs(results, name):
     theirs = results(trained, name, None, 3)[0]
     assert theirs["after"] != theirs["before"]

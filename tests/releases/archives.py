@@ -12,6 +12,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import pytest
 from packaging.version import Version
 
 HERE = Path(__file__).resolve().parent
@@ -69,6 +70,12 @@ def folder_of(release):
 def having(path):
     """Returns the releases that have stored this file or folder."""
     return [release for release in RELEASES if (folder_of(release) / path).exists()]
+
+
+def slow_between_the_ends(releases):
+    """The parameters of a costly test. The oldest release passes through every migration, and the newest has the most users."""
+    between = sorted(releases, key=version_of)[1:-1]
+    return [pytest.param(each, marks=[pytest.mark.slow] * (each in between)) for each in releases]
 
 
 def version_of(release):

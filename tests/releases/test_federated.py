@@ -12,13 +12,13 @@ from disttrain.hub.protocol.messages import PROTOCOL
 from disttrain.hub.store.joining import JoinLine, OwnHub, open_store
 from tests.hosts import ENVIRONMENT
 from tests.launch.programs import Program
-from tests.releases.archives import folder_of, having
+from tests.releases.archives import folder_of, having, slow_between_the_ends
 from tests.releases.record_federated import JOIN, LISTEN, SITES
 from tests.training.federated.consortium.study import command, ended, summary_in
 from tests.waiting import wait_until
 
 
-@pytest.mark.parametrize("release", having("federated"))
+@pytest.mark.parametrize("release", slow_between_the_ends(having("federated")))
 @pytest.mark.parametrize("has_its_hub", [True, False])
 def test_it_ends_with_the_weights_that_the_release_would_have_reached(release, has_its_hub, server, tmp_path, request):
     folder = shutil.copytree(folder_of(release) / "federated", tmp_path / "run")

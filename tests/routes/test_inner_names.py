@@ -23,7 +23,7 @@ from disttrain.routes.ddp import inner as inner_ddp
 from disttrain.routes.ddp.inner import InnerDDP
 from disttrain.routes.fsdp2 import inner as inner_fsdp2
 from disttrain.worlds.process.key_value_stores import serve_store
-from tests.driver.loops import small_model
+from tests.driver.loops import slow_after, small_model
 from tests.launch.launchers import ROOT, finished, write_config
 from tests.optim.sharded_modules import mesh_of
 from tests.programs.plain_programs import DISTTRAIN
@@ -199,17 +199,16 @@ sys.exit(max(worker.wait() for worker in workers))
 """
 """A launcher that passes its workers' exit code on. torchrun ends with 1, and with a traceback of its own."""
 DOORS = [
-    *(
-        (door, library)
-        for door in ("attach", "Run", "disttrain attach", "disttrain profile", "train")
-        for library in ("DDP", "FSDP2")
-    ),
+    ("attach", "DDP"),
+    ("disttrain attach", "FSDP2"),
+    ("train", "DDP"),
     ("comm_hook", "DDP"),
-    ("Trainer", "DDP"),
+    *((door, "DDP") for door in ("Run", "disttrain attach", "disttrain profile", "Trainer")),
+    *((door, "FSDP2") for door in ("attach", "Run", "disttrain profile", "train")),
 ]
 
 
-@pytest.mark.parametrize(("door", "library"), DOORS)
+@pytest.mark.parametrize(("door", "library"), slow_after(4, DOORS))
 def test_every_entry_point_ends_with_one_message(door, library, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("changed_torch.py").write_text(CHANGED_TORCH)

@@ -28,6 +28,7 @@ def compare(repository, *arguments):
     return subprocess.run(command, cwd=repository, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_a_change_of_the_coder_shows_in_the_trainings_that_use_it(repository):
     with (repository / "disttrain/compression/row_column/row_blocks.py").open("a") as file:
         file.write("SPACING[3] *= 1.01\n")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.driver.loops import slow_after
 from tests.launch.launchers import finished
 from tests.programs.profiling.folders import PROFILE
 
@@ -101,7 +102,7 @@ def profiled(tmp_path, monkeypatch, words):
     return json.loads(output), errors
 
 
-@pytest.mark.parametrize("words", ["ddp unused zero", "hybrid", "sharded", pytest.param("ddp", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("words", slow_after(2, ["ddp unused zero", "sharded", "hybrid", "ddp"]))
 def test_workers_keep_equal_weights_and_get_the_mean_gradient(tmp_path, monkeypatch, words):
     findings, errors = profiled(tmp_path, monkeypatch, words)
     turns = [name for name in LARGEST_ERRORS if name in findings["exchanges"]]
