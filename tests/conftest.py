@@ -22,6 +22,8 @@ SLOW_TEST_SECONDS = 1200  # the limit of other tests is in pyproject.toml
 if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > SLOW_TEST_SECONDS:  # Hugging Face's client overflows at some weeks
     os.environ["HF_HUB_ETAG_TIMEOUT"] = str(SLOW_TEST_SECONDS)
 
+os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "1"  # else torch 2.6 starts a pool of processes wherever its compiler is imported
+
 settings.register_profile("disttrain", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("disttrain")
 torch.set_num_threads(1)

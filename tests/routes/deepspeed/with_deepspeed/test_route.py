@@ -14,6 +14,7 @@ import disttrain
 from disttrain.core.errors import UserError
 from disttrain.core.summary import network_lines
 from disttrain.optim import MuonConfig
+from disttrain.routes import program_traffic
 from disttrain.routes.deepspeed import support
 from disttrain.routes.shard_exchange import exchange
 from tests.routes.deepspeed.with_deepspeed.loops import (
@@ -26,7 +27,7 @@ from tests.routes.deepspeed.with_deepspeed.loops import (
     model_of,
     small_blocks,
 )
-from tests.routes.deepspeed.with_deepspeed.on_cpus import deepspeed
+from tests.routes.deepspeed.with_deepspeed.on_cpus import deepspeed, gather_one_by_one
 from tests.routes.full_shard.loops import EXACT, QUANTIZED, Model, on_hosts
 from tests.sockets import bytes_leaving_the_host, bytes_sent_at_the_end
 
@@ -130,6 +131,7 @@ def test_without_room_for_the_sums_each_pass_sends_them_and_the_run_says_so(work
 
 def with_gathers(world, habits, gathers, weight_bits):
     connect(2)
+    program_traffic.LIBRARIES += (gather_one_by_one.__module__,)  # that stand-in is no line of the program
     with ZeroLoop(QUANTIZED | {"weight_bits": weight_bits}, habits) as loop:
         loop.step(0)
         before = bytes_leaving_the_host(2), loop.handle.traffic.host_bytes
