@@ -170,13 +170,13 @@ def test_a_death_is_one_line_without_guesses():
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--workers", "0"), 'Invalid value "0" for --workers. Must be >= 1.'),
-        (("--workers", "2", "--max-restarts", "-1"), 'Invalid value "-1" for --max-restarts. Must be >= 0.'),
+        (("--workers", "0"), "Invalid value 0 for --workers. Must be >= 1."),
+        (("--workers", "2", "--max-restarts", "-1"), "Invalid value -1 for --max-restarts. Must be >= 0."),
     ],
 )
 def test_options_that_cannot_be_are_refused(capsys, arguments, words):
     assert exit_code_of(app, [*arguments, "c.yaml"]) == 2
-    assert words in capsys.readouterr().err
+    assert words in capsys.readouterr().err.replace('"', "")  # the versions of cyclopts quote differently
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,7 @@ def test_a_mistake_is_reported_before_anything_starts(disttrain, config, tmp_pat
     [
         (("training.batch_size=7",), "training.batch_size"),
         (("--worker", "2"), "Unknown option: --worker. Did you mean --workers?"),
-        (("--max-restarts", "-1"), 'Invalid value "-1" for --max-restarts. Must be >= 0.'),
+        (("--max-restarts", "-1"), "Invalid value -1 for --max-restarts. Must be >= 0."),
         (("data.name=text", 'data.paths=["/nowhere"]'), "/nowhere"),
         (("--elastic", "strategy.name=ddp"), "--elastic: strategy: name=ddp needs the same workers from beginning to end"),
         (("--elastic", "strategy.name=gradient_tracking"), "--elastic: strategy: name=gradient_tracking needs the same workers"),
@@ -156,7 +156,7 @@ def test_mistakes_in_what_was_asked_end_with_code_2_and_one_message(config, tmp_
         main(["train", str(config), "--workers", "2", f"run.directory={tmp_path / 'run'}", *arguments])
     assert end.value.code == 2
     error = capsys.readouterr().err
-    assert words in error
+    assert words in error.replace('"', "")  # the versions of cyclopts quote differently
     assert "Traceback" not in error
     assert not (tmp_path / "run").exists()
 

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import sysconfig
+import time
 import venv
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from disttrain.core.errors import UserError
 from disttrain.programs.attaching import checking, setting_names
 from disttrain.programs.attaching.instructions import Instructions
 from disttrain.programs.attaching.layers import AttachedLayers, layers_of
+from disttrain.programs.attaching.lookout import is_unreached
 from disttrain.programs.attaching.setting_names import refuse_misspellings
 from disttrain.programs.attaching.startup import sitecustomize
 from docs import write_setting_names
@@ -214,6 +216,15 @@ def test_a_program_that_keeps_the_search_path_is_not_blamed_and_its_own_sitecust
     Path("go").touch()
     code, output, errors = launched.end(60)
     assert (code, output, "without disttrain" in errors) == (0, "mine\n", False)
+
+
+def test_a_process_keeps_its_mark_while_it_ends():
+    path = os.pathsep.join([os.path.dirname(sitecustomize.__file__), f"{sitecustomize.MARK}attach."])
+    with subprocess.Popen([sys.executable, "-c", "import torch"], env=os.environ | {"PYTHONPATH": path}) as process:
+        while process.poll() is None:
+            assert not is_unreached(process.pid)
+            time.sleep(0.01)
+    assert process.returncode == 0
 
 
 ENGINE = """

@@ -51,5 +51,6 @@ for _title, _commands in GROUPS.items():
             _command.group, _command.sort_key = _group, _place
             app.command(_command)
         else:
-            app.command(_command, group=_group, sort_key=_place)
+            # Before its version 5, cyclopts would answer a --version that is meant for the user's program.
+            app.command(_command, group=_group, sort_key=_place, version_flags=())
 app["--help"].group = app["--version"].group = Group.create_ordered("Options")

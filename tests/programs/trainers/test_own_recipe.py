@@ -6,6 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from torch.utils.data import SequentialSampler
 
 import disttrain
 from disttrain.cli.commands.stores import new_run
@@ -31,8 +32,8 @@ def watched(folder, steps=-1, pause=0.0, learning_rate=1e-3, batch_size=1):
     """Returns a trainer, and the lists that get its samples and its gradients. Worker 1 sleeps four times as long."""
     model, seen, gradients = llama(), [], []
     settings = {"num_train_epochs": 1, "per_device_train_batch_size": batch_size, "max_grad_norm": 0, "save_strategy": "no"}
-    settings |= {"learning_rate": learning_rate, "train_sampling_strategy": "sequential"}
-    each = trainer(folder, steps, parts={"model": model, "train_dataset": answers()}, **settings)
+    each = trainer(folder, steps, parts={"model": model, "train_dataset": answers()}, learning_rate=learning_rate, **settings)
+    each._get_train_sampler = SequentialSampler  # transformers 4 has no setting for that
 
     def note_samples(_, __, inputs):
         seen.extend(inputs["input_ids"][:, 0].tolist())

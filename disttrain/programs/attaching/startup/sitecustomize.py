@@ -71,7 +71,6 @@ _TRAINING = ("build_ddp", "build_engine", "fully_shard", "refuse_sharding", "tra
 """The wrappers that show a distributed training. A Python without disttrain is a mere tool until it comes to one of these."""
 _INFERENCE_ENGINES = ("vllm", "sglang")
 """A process group that one of these packages makes is left alone."""
-_marks: "list[mmap.mmap]" = []
 JOIN_VARIABLE = "DISTTRAIN_ATTACH_JOIN"
 _UNGUARDED = "DISTTRAIN_PROFILE_UNGUARDED"
 
@@ -178,8 +177,11 @@ def _in_program() -> ModuleType:
 
 def _leave_a_mark() -> None:
     """Maps this file, by which `lookout.py` sees from outside that it has run in this process."""
-    with suppress(OSError), open(__file__, "rb") as file:
-        _marks.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+    with suppress(OSError, ImportError), open(__file__, "rb") as file:
+        import ctypes
+
+        mark = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(mark))  # else an ending Python would free it, long before torch is gone
 
 
 def _follow_the_instructions() -> None:
