@@ -22,6 +22,7 @@ from disttrain.strategies import CO2Config
 from disttrain.tasks.models.gpt import Gpt
 from disttrain.tasks.models.transformer import Sizes
 from disttrain.worlds.shards import Holders
+from tests.newer_torch import needs_torch
 from tests.parity import loss
 from tests.swaps import swap_to
 from tests.training.groups import run_in_groups
@@ -180,6 +181,7 @@ def refusal_of(folder, mistake):
     return str(refused.value)
 
 
+@needs_torch("2.13", "an FSDP2 that disttrain shards by")
 @pytest.mark.parametrize(
     ("mistake", "words"),
     [("passes", "shard one model need the same"), ("stream", "must be a multiple of 2"), ("lengths", "the same in all")],

@@ -15,6 +15,7 @@ import disttrain
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.worlds.process.sharding import hybrid_mesh
+from tests.newer_torch import needs_torch
 from tests.programs.unedited.attached import under_attach
 
 WHOLE = {"backend": "eager", "fullgraph": True}
@@ -114,7 +115,7 @@ def compare(ends):
 
 
 @pytest.mark.new_processes
-@pytest.mark.parametrize("layout", ["full", "hybrid"])
+@pytest.mark.parametrize("layout", [pytest.param("full", marks=needs_torch("2.13", "a compiled step around FSDP2")), "hybrid"])
 def test_blocks_that_are_compiled_in_place_and_a_compiled_step_train_as_without_compiling(launched, layout):
     compare(launched(2, by_form, layout, "command", ["blocks in place", "step"]))
 
