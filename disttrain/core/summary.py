@@ -199,7 +199,8 @@ def network_lines(summary: dict[str, Any]) -> list[str]:
     faster = summary.get("faster_strategy")
     if faster:
         lines.append(f"advice           compressing took {faster['coding_seconds']:.1f} s, and saved an estimated "
-                     f"{faster['saved_seconds']:.1f} s on the network: use strategy.name={faster['name']}")  # fmt: skip
+                     f"{faster['saved_seconds']:.1f} s on the network compared with {faster['name']}: "
+                     f"use strategy.name={faster['name']}")  # fmt: skip
     late = summary.get("late_steps")
     if late:
         lines.append(f"late rounds      the run went on for {late:,} {_noun('step', late)} meanwhile")

@@ -76,6 +76,7 @@ class RouteAccount:
             is_estimate=any(each.is_estimate for each in counted),
             num_bytes=sum(each.num_bytes for each in counted),
             cast_bytes=sum(each.cast_bytes for each in counted),
+            codes_weights=any(each.codes_weights for each in counted),
         )
 
     @property
@@ -165,7 +166,8 @@ def advice_entries(strategy: str, sent_bytes: int, baseline: BaselineTraffic, ti
         return {}
     seconds_per_byte = times.sending_seconds / sent_bytes
     noticeable = LEAST_RATIO * times.seconds
-    casting_pays = strategy != "ddp_cast" and (baseline.num_bytes - baseline.cast_bytes) * seconds_per_byte >= noticeable
+    casting_is_cheaper = strategy != "ddp_cast" and not baseline.codes_weights
+    casting_pays = casting_is_cheaper and (baseline.num_bytes - baseline.cast_bytes) * seconds_per_byte >= noticeable
     their_bytes = baseline.cast_bytes if casting_pays else baseline.num_bytes
     saved = max(0.0, (their_bytes - sent_bytes) * seconds_per_byte)
     if times.coding_seconds - saved < max(noticeable, LEAST_SECONDS):

@@ -54,6 +54,8 @@ class BaselineTraffic:
     num_bytes: int = 0
     cast_bytes: int = 0
     """The bytes of ``ddp_cast``. While they are 0, no gradients have passed the route, and the run reports no gain."""
+    codes_weights: bool = False
+    """Whether the route also compresses the weights' changes. ``ddp_cast`` would spend that time too."""
     copies: float = 1.0
     """Scales both counters to the host's, as in :class:`RouteSetup`."""
 

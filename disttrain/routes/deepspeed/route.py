@@ -67,7 +67,7 @@ class EngineRoute(Route):
 
     def __init__(self, engine: Any, world: World, exchange: FullShard | None, undo: ExitStack) -> None:
         super().__init__(world, undo)
-        self.baseline = BaselineTraffic("DeepSpeed", is_estimate=True)
+        self.baseline = BaselineTraffic("DeepSpeed", is_estimate=True, codes_weights=True)
         self._engine = engine
         self._exchange = exchange
         self.report_steps(lambda: None, lambda: None)

@@ -105,7 +105,7 @@ class FullShardRoute(Route):
         self._exchanges = exchanges
         self._first = next(iter(exchanges.values()))
         super().__init__(self._first.world, undo)
-        self.baseline = BaselineTraffic("FSDP2", is_estimate=True)
+        self.baseline = BaselineTraffic("FSDP2", is_estimate=True, codes_weights=True)
         self._fsdp_groups = self._exchanges_of(module)
         self._seen = WeakSet[nn.Module]()  # the sharded modules of this process
         self._others = WeakSet[GatheredWeights]()

@@ -219,7 +219,16 @@ def test_a_better_setting_is_named_only_if_coding_has_cost_more_than_it_saved(
     advice = [line for line in network_lines(summary) if line.startswith("advice")]
     assert [line.rpartition("strategy.name=")[2] for line in advice] == ([advised] if advised else [])
     assert all(f"compressing took {coding_seconds:.1f} s, and saved an estimated" in line for line in advice)
+    assert all(f"on the network compared with {advised}: " in line for line in advice)
     assert not advice_entries(strategy, sent, baseline, times._replace(steps=3))
+
+
+@pytest.mark.parametrize(("sending_seconds", "advised"), [(10, None), (0.5, "ddp")])
+def test_casting_is_not_advised_where_it_would_compress_the_weights_too(sending_seconds, advised):
+    account = RouteAccount("quantized")
+    account._baselines.append(BaselineTraffic(num_bytes=800, cast_bytes=150, codes_weights=True))
+    entries = advice_entries("quantized", 100, account.baseline, ExchangeTimes(50, 100.0, 40, sending_seconds))
+    assert entries.get("faster_strategy", {}).get("name") == advised
 
 
 def test_the_links_time_leaves_out_the_waits_for_a_late_worker(monkeypatch):
