@@ -7,6 +7,7 @@ import sys
 import sysconfig
 import time
 import venv
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -222,7 +223,8 @@ def test_a_process_keeps_its_mark_while_it_ends():
     path = os.pathsep.join([os.path.dirname(sitecustomize.__file__), f"{sitecustomize.MARK}attach."])
     with subprocess.Popen([sys.executable, "-c", "import torch"], env=os.environ | {"PYTHONPATH": path}) as process:
         while process.poll() is None:
-            assert not is_unreached(process.pid)
+            with suppress(ProcessLookupError):  # it has just ended
+                assert not is_unreached(process.pid)
             time.sleep(0.01)
     assert process.returncode == 0
 
