@@ -33,6 +33,7 @@ training: {steps: 300, batch_size: 8, own_data: true}
 """
 
 
+@pytest.mark.timed  # beside other tests, a site needs most of its limit only to exit
 @pytest.mark.slow
 def test_a_site_joins_late_and_the_coordinator_is_killed_and_started_again(study):
     def command(*arguments):
