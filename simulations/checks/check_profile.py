@@ -30,6 +30,8 @@ PLANTED = {
     "none": (FAST, []),
 }
 """For each cause, the link and the program's options."""
+STEADY_WORK = ["--sleep", "0.3"]
+"""An emulated link runs on the workers' cores. Without this, even the fast one takes nearly the share that counts as a cause."""
 LINKS = ("50mbit", "500mbit")
 WHOLE_RUNS = {"own": ([], []), "none": ([], ["--no-exchange"])} | {
     name: ([*DISTTRAIN, "attach", *settings.split()], []) for name, settings in SETTINGS.items() if settings
@@ -62,7 +64,7 @@ def check_causes(network: Network) -> bool:
     write_line("| planted | named | computing | input | network | slower workers |\n| --- | --- | --- | --- | --- | --- |")
     named = []
     for planted, (link, options) in PLANTED.items():
-        findings = profiled(network, link, options)
+        findings = profiled(network, link, [*STEADY_WORK, *options])
         named.append(findings["cause"])
         parts = " | ".join(f"{1000 * seconds:.0f} ms" for seconds in findings["step"].values())
         write_line(f"| {planted} | {findings['cause']} | {parts} |")

@@ -17,6 +17,7 @@ UNTIMED_STEPS = 5
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=70)
+    parser.add_argument("--sleep", type=float, default=0.0, help="seconds that every worker adds to each forward pass")
     parser.add_argument("--loading", type=float, default=0.0, help="seconds that the data loader needs for a batch")
     parser.add_argument("--straggling", type=float, default=0.0, help="seconds that worker 1 loses in each forward pass")
     parser.add_argument("--no-exchange", action="store_true", help="keep the gradients, and only wait for the others")
@@ -36,7 +37,7 @@ def main() -> None:
         if step == UNTIMED_STEPS:
             start = time.perf_counter()
         loss = (model(inputs) - inputs).square().mean()
-        time.sleep(arguments.straggling if dist.get_rank() == 1 else 0.0)
+        time.sleep(arguments.sleep + (arguments.straggling if dist.get_rank() == 1 else 0.0))
         loss.backward()
         if arguments.no_exchange:
             dist.barrier()
