@@ -99,8 +99,7 @@ def test_gloo_keeps_the_route_and_says_so_if_nccls_interface_leads_nowhere(monke
     assert "selects ib0, but gloo uses the route to the first host, because a cannot reach b" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("given", "expected"), [({}, "1"), ({"NCCL_LAUNCH_ORDER_IMPLICIT": "0"}, "0")])
-def test_nccls_launches_are_ordered_from_the_import_on_unless_the_user_says_otherwise(given, expected):
-    program = "import os, disttrain; os.system('echo $NCCL_LAUNCH_ORDER_IMPLICIT')"
-    done = subprocess.run([sys.executable, "-c", program], env=os.environ | given, cwd=ROOT, capture_output=True, text=True)
-    assert done.stdout.strip() == expected
+def test_the_import_changes_no_variable():
+    """nccl's would reach all communicators of the program, and of its children."""
+    program = "import os; before = dict(os.environ); import disttrain; assert os.environ == before"
+    subprocess.run([sys.executable, "-c", program], env={"PATH": os.environ["PATH"]}, cwd=ROOT, check=True)

@@ -14,19 +14,7 @@ from disttrain.core.component import classes_at
 from tests.releases import surface
 from tests.releases.archives import folder_of, newest
 
-UPGRADE_STEPS = (
-    "data[answers].sequence_length has the default null, and had 128",
-    "data[preferences].sequence_length has the default null, and had 128",
-    *(
-        f'strategy[{name}].weight_bits has the default "exact", and had 4'
-        for name in ("compressed", "econtrol", "ef21", "quantized")
-    ),
-    "strategy[diloco].outer_momentum has the default 0.5, and had 0.9",
-    "strategy[noloco].outer_lr has the default 1.4, and had 0.7",
-    "strategy[noloco].outer_momentum has the default 0.2, and had 0.5",
-    "strategy[streaming_diloco].outer_lr has the default 0.7, and had 0.4",
-    "strategy[streaming_diloco].outer_momentum has the default 0.5, and had 0.9",
-)
+UPGRADE_STEPS = ()
 """The faults, as these tests word them, that users gain by. Recording the next release empties it."""
 
 

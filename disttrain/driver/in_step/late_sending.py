@@ -1,8 +1,8 @@
 """Spreads the GPU launches of a delayed exchange over the next step's forward and backward passes. Only nccl needs this.
 
 Under a delay, a step's gradients are exchanged while the next step computes. If the whole exchange were launched at once, it
-would fill the GPU's queue of launches, and block the host until most had been sent. And with ``NCCL_LAUNCH_ORDER_IMPLICIT``,
-FSDP's first all-gather would wait for nearly all of it.
+would fill the GPU's queue of launches, and block the host until most had been sent. And if the user sets
+``NCCL_LAUNCH_ORDER_IMPLICIT``, FSDP's first all-gather would wait for nearly all of it.
 
 Every worker must have launched the whole exchange by the end of its last pass. Otherwise a collective that the loop makes there
 would follow the exchange on some workers, and precede it on others.
