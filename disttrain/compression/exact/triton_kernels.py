@@ -51,22 +51,21 @@ def encode(
         words, room = _stream(pointer(message, tl.int32), size, block, entries)
         tl.atomic_or(words, depth | (pivot << DEPTH_BITS), mask=room > 0, sem="relaxed")
         place = tl.full([], HEADER_BITS, tl.int32)
-        if depth == PLAIN:
-            _put(words, room, place, symbols, tl.where(_is_inside(block, entries), BITS, 0))
-        else:
-            changed = (symbols > 0).to(tl.int32)
-            fours = _any_of_four(changed)
-            sixteens = _any_of_four(fours)
-            top = _any_of_four(sixteens)
-            place = _put(words, room, place, top, tl.zeros_like(top) + (depth == 3).to(tl.int32))
-            place = _put(words, room, place, sixteens, _flag_widths(2, depth, top))
-            place = _put(words, room, place, fours, _flag_widths(1, depth, sixteens))
-            place = _put(words, room, place, changed, _flag_widths(0, depth, fours))
-            rest = lengths + changed - 1  # below 0 for an entry that does not reach a level
-            place, rest = _put_level(words, room, place, rest, FIRST_LEVEL)
-            place, rest = _put_level(words, room, place, rest, SECOND_LEVEL)
-            place, rest = _put_level(words, room, place, rest, THIRD_LEVEL)
-            _put(words, room, place, symbols - 1, widths)
+        is_plain = depth == PLAIN  # then all fields but the last are empty; at a branch for that, Triton 3.2 aborts the process
+        changed = tl.where(is_plain, 0, (symbols > 0).to(tl.int32))
+        fours = _any_of_four(changed)
+        sixteens = _any_of_four(fours)
+        top = _any_of_four(sixteens)
+        place = _put(words, room, place, top, tl.zeros_like(top) + (depth == 3).to(tl.int32))
+        place = _put(words, room, place, sixteens, _flag_widths(2, depth, top))
+        place = _put(words, room, place, fours, _flag_widths(1, depth, sixteens))
+        place = _put(words, room, place, changed, _flag_widths(0, depth, fours))
+        rest = tl.where(changed > 0, lengths, -1)  # below 0 for an entry that does not reach a level
+        place, rest = _put_level(words, room, place, rest, FIRST_LEVEL)
+        place, rest = _put_level(words, room, place, rest, SECOND_LEVEL)
+        place, rest = _put_level(words, room, place, rest, THIRD_LEVEL)
+        widths = tl.where(is_plain, tl.where(_is_inside(block, entries), BITS, 0), widths)
+        _put(words, room, place, symbols - changed, widths)
 
 
 @kernel

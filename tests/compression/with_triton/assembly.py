@@ -7,6 +7,7 @@ It needs a process of its own, because Triton decides at its import whether it i
 
 import json
 import sys
+from itertools import product
 from types import SimpleNamespace
 
 import torch
@@ -23,7 +24,8 @@ from tests.compression.fused import gpu_for_kernels
 
 TARGETS = {"sm_75": ("cuda", 75, 32), "sm_80": ("cuda", 80, 32), "sm_90": ("cuda", 90, 32), "gfx942": ("hip", "gfx942", 64)}
 DTYPES = {1: torch.float32, 2: torch.float16, 3: torch.bfloat16, 4: torch.float32}
-EXACT_DTYPES = dict(zip(TARGETS, [torch.uint8, torch.bfloat16, torch.float32, torch.bfloat16], strict=True))
+USUAL = [torch.bfloat16, torch.float32]
+EXACT_DTYPES = dict(zip(TARGETS, [[torch.uint8], USUAL, USUAL, [torch.bfloat16]], strict=True))
 
 
 def launch_all(geometry, dtype, senders):
@@ -63,8 +65,8 @@ def main(name):
             width = TILE_WIDTHS[(bits + list(TARGETS).index(name)) % len(TILE_WIDTHS)]
             launch_all(Geometry.of_tiles(1, 8, width, bits), dtype, senders=1)
             launch_all(Geometry.of_tiles(16, 32, width, bits), dtype, senders=16)
-        for length in (1, 16):
-            launch_the_exact_code(EXACT_DTYPES[name], length)
+        for dtype, length in product(EXACT_DTYPES[name], (1, 16)):
+            launch_the_exact_code(dtype, length)
     print(json.dumps(list(compiled.values())))
 
 

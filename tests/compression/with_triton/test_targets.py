@@ -24,10 +24,13 @@ def test_the_kernels_compile_once_for_all_sizes_and_addresses(target, tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", assembly.__name__, target], env=variables, cwd=ROOT, capture_output=True, text=True
     )
+    if "ROCm linker" in done.stderr:
+        pytest.skip("this Triton brings no linker for AMD's GPUs")
     assert done.returncode == 0, done.stderr
     kernels = json.loads(done.stdout)
     for_gradients = {f"row_column.{name}": 4 for name in ("encode", "decode", "copy")}
-    assert Counter(name for name, _ in kernels) == for_gradients | {"exact.measure": 1, "exact.encode": 1, "exact.decode": 1}
+    for_weights = {f"exact.{name}": len(assembly.EXACT_DTYPES[target]) for name in ("measure", "encode", "decode")}
+    assert Counter(name for name, _ in kernels) == for_gradients | for_weights
     for name, text in kernels:
         assert target in text
         assert not re.findall(r"[._]f64|__nv_pow|ocml_pow", text)
