@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import cached_property, partial, update_wrapper
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -433,7 +433,16 @@ class NcclLane(TorchLane):
     were started. So that order must be the same on all workers, over all lanes together: it is the training loop's.
 
     Therefore all such lanes with the same members share one communicator. A lane that only runs jobs connects none.
+
+    The kernels of two communicators may run side by side, as they do on torch's hybrid mesh. We set no variable of nccl to order
+    them: that would order the program's own communicators too, and hang one that sends from two threads.
+
+    Attributes:
+        takes_turns: whether each message waits on the GPU for the end of the last one of any such lane.
     """
+
+    takes_turns = False
+    _last_turns: ClassVar[dict[torch.device, torch.cuda.Event]] = {}
 
     @property
     def has_nccl(self) -> bool:
@@ -443,6 +452,16 @@ class NcclLane(TorchLane):
     def group(self) -> ProcessGroup:
         """The shared group. The first lane that needs it connects it, so all members must come here together."""
         return shared_group(FOR_LANES, dist.get_process_group_ranks(self._for_cpu), self.timeout, self.device)
+
+    def _blocking(self, call: Callable[[], Tensor]) -> Tensor:
+        if not (self.takes_turns and self.is_inside):
+            return super()._blocking(call)
+        stream = torch.cuda.current_stream(self.device)
+        if self.device in self._last_turns:
+            stream.wait_event(self._last_turns[self.device])
+        result = super()._blocking(call)
+        self._last_turns[self.device] = stream.record_event()
+        return result
 
     def run(self, job: Callable[[], Any]) -> Any:
         """Runs a job on the caller's stream, which would wait anyway.

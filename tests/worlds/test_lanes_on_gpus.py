@@ -4,6 +4,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from disttrain.routes.shard_exchange.hosts import HostGroups
 from disttrain.worlds import StackedWorld, TorchWorld
 from disttrain.worlds.alignment import send_aligned
 from disttrain.worlds.process_groups import COMMUNICATOR_BYTES, bytes_of_further_communicators
@@ -33,6 +34,30 @@ def test_lanes_of_the_same_ranks_share_a_communicator_and_one_that_only_runs_job
         return [each.size for each in RECORDER.trace.communicators], further
 
     assert on_the_machine(run) == ([2, 2], [2, 1, 1, 0])
+
+
+@pytest.mark.parametrize("takes_turns", [False, True])
+def test_a_full_shards_two_communicators_never_run_at_once(takes_turns):
+    def run():
+        connect()
+        hosts = HostGroups(TorchWorld(device=on_gpu(1).device), per_host=2)
+        lanes = [hosts.across, hosts.inside]
+        for lane in lanes:
+            assert lane.takes_turns
+            lane.takes_turns = takes_turns
+            lane.gather(on_gpu(1, 4))
+
+        def send():
+            for lane, entries in zip(lanes, (2**24, 4), strict=True):
+                with torch.cuda.stream(torch.cuda.Stream()):
+                    lane.gather(on_gpu(1, entries))
+
+        entries = entries_of(send)
+        first, second = (each for each in entries if each.transport == "nccl")
+        timeline = Timeline(entries, bytes_per_second=1e9)
+        return timeline.starts[second] >= timeline.ends[first]
+
+    assert on_the_machine(run) == takes_turns
 
 
 # --- alignment ---------------------------------------------------------------------------------------------------------------

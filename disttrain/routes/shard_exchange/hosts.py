@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from disttrain.worlds.group_lanes import in_groups
-from disttrain.worlds.torch_world import TorchLane
+from disttrain.worlds.torch_world import NcclLane, TorchLane
 from disttrain.worlds.world import World
 
 STAGED_BYTES = 2**28
@@ -38,6 +38,9 @@ class HostGroups:
         [across] = group_lanes.across.values()
         assert isinstance(inside, TorchLane)
         assert isinstance(across, TorchLane)
+        for lane in (inside, across):
+            if isinstance(lane, NcclLane):  # the library alone has one communicator, and sends from as many streams as it likes
+                lane.takes_turns = per_host > 1
         self.inside = inside
         self.across = across
         self.per_host = per_host
