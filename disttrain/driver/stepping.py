@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from disttrain.core.cuda_graphs import refuse_a_captured_step
 from disttrain.core.errors import UserError, users_mistakes
 from disttrain.core.modules import training_mode
 from disttrain.core.norms import CLIPPING_EPSILON
@@ -309,6 +310,7 @@ class Stepping:
         It calls a closure itself, because it needs the gradients now. It then returns new arguments for ``step``, with a closure
         that only returns the loss.
         """
+        refuse_a_captured_step("the strategy")
         positional_closure = args[1] if len(args) > 1 else None  # args[0] is the optimizer
         closure = kwargs.get("closure", positional_closure)
         loss = None

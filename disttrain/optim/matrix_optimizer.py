@@ -32,6 +32,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import ParamsT
 
 from disttrain.core.consensus import is_averaged
+from disttrain.core.cuda_graphs import refuse_a_captured_step
 from disttrain.core.dtensors import shard_of
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
@@ -289,6 +290,7 @@ class MatrixOptimizer(Optimizer):
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Updates all parameters that have a gradient, but none if a gradient is not finite. That check waits for a GPU once."""
+        refuse_a_captured_step(type(self).__name__)
         loss = None
         if closure is not None:
             with torch.enable_grad():

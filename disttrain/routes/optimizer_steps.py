@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from disttrain.core.cuda_graphs import is_capturing
 from disttrain.routes.collectives import TIMED_OR_SILENT, timing
 from disttrain.worlds.traffic import Traffic
 
@@ -114,7 +115,8 @@ class WaitingMeans:
 class StepWatch:
     """Calls ``before`` with an optimizer and the number of its step, and ``after`` when that step is made.
 
-    An optimizer inside another one's step is left out. So is a step that torch.compile traces, whose graph must stay whole.
+    An optimizer inside another one's step is left out. So is a step that torch.compile traces or CUDA records, whose graph must
+    stay whole.
 
     Attributes:
         is_timing: whether collectives in a step are timed, as waiting in ``traffic``.
@@ -133,7 +135,7 @@ class StepWatch:
         register_optimizer_step_post_hook(self._after_step)
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() or is_capturing():
             return
         self._depth += 1
         if self._depth > 1:
@@ -144,7 +146,7 @@ class StepWatch:
             self._during_step.enter_context(timing(self._traffic))
 
     def _after_step(self, *_: Any) -> None:
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() or is_capturing():
             return
         self._depth -= 1
         if self._depth <= 0:

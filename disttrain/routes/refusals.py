@@ -1,7 +1,4 @@
-"""Refuses what no route can serve: strategies that need the optimizer's step, recorded passes, and accelerators without CUDA.
-
-The replays of a CUDA graph run no Python, so no route would see them. The graphs of ``torch.compile`` lie between a model's
-hooks, and never come here.
+"""Refuses what no route can serve: strategies that need the optimizer's step, compiled autograd, and accelerators without CUDA.
 
 For a model on an accelerator such as ``xpu`` or ``npu``, a strategy has its state and its lanes on the host. Rounds copy the
 weights there, and ``ddp`` uses the script's own process group, so both work.
@@ -9,15 +6,11 @@ weights there, and ``ddp`` uses the script's own process group, so both work.
 
 import torch
 
-from disttrain.core.errors import UserError, ending_with_the_message
+from disttrain.core.errors import UserError
 from disttrain.core.parameters import exchange_device
 from disttrain.strategies import StrategyConfig
 from disttrain.strategies.every_step import DDPConfig, InGroupsConfig
 
-CAPTURED = (
-    "the program records a whole pass as a CUDA graph, and disttrain cannot take part in its replays: switch that off, as by "
-    "torchtitan's --training.disable_cuda_graphs. The graphs of torch.compile may stay"
-)
 COMPILED_AUTOGRAD = (
     "compiled autograd traces the hooks by which FSDP2 and disttrain reduce gradients, and loses some of them: set "
     "torch._dynamo.config.compiled_autograd to False. torch.compile still compiles the backward pass of each block"
@@ -29,13 +22,6 @@ def refuse_compiled_autograd() -> None:
     """Raises a UserError if backward passes are traced whole. It is for sharded models: DDP's reducer refuses that itself."""
     if torch._dynamo.config.compiled_autograd:
         raise UserError(COMPILED_AUTOGRAD)
-
-
-def refuse_graph_capture() -> None:
-    """Raises a UserError if the present stream is being captured."""
-    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
-        with ending_with_the_message():
-            raise UserError(CAPTURED)
 
 
 def refuse_other_accelerators(device: torch.device) -> None:

@@ -1,4 +1,4 @@
-"""A pass that is recorded as a CUDA graph is refused wherever its replays would leave disttrain out."""
+"""A pass or a step that is recorded as a CUDA graph is refused wherever its replays would leave disttrain out."""
 
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -12,14 +12,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 import disttrain
 from disttrain.core.errors import UserError
+from disttrain.optim import COSMOS, COSMOSConfig
 from disttrain.programs.unedited.trial import ProgramTrial
 from disttrain.routes.base import RouteSetup
 from disttrain.routes.choice import route_for
 from disttrain.strategies import QuantizedConfig
 from disttrain.worlds.process.sharding import hybrid_mesh
+from tests.programs.unedited.other_optimizers import other_optimizer
 from tests.routes.full_shard.loops import QUANTIZED, Loop, on_hosts_of
 
-CURE = "disable_cuda_graphs"
+CURE = "disable_accelerator_graphs"
 
 
 @contextmanager
@@ -64,3 +66,40 @@ def in_a_trial(world):
 @pytest.mark.parametrize("case", [under_ddp, on_a_hybrid_mesh, over_all_hosts, in_a_trial])
 def test_a_captured_pass_is_refused_with_its_cure(workers, case):
     workers(2, case)
+
+
+def refuses_a_step(model, optimizer, who):
+    model(torch.ones(2, 8)).sum().backward()
+    optimizer.step()
+    before = [each.detach().clone() for each in model.parameters()]
+    with capturing(), pytest.raises(UserError, match=f"step as a CUDA graph, and {who} cannot"):
+        optimizer.step()
+    assert all(map(torch.equal, before, model.parameters()))
+
+
+def test_a_captured_step_is_refused_inside_adamw_unless_that_has_no_matrix_of_ours():
+    model = nn.Linear(8, 8)
+    with other_optimizer(COSMOSConfig(), model):
+        refuses_a_step(model, torch.optim.AdamW([model.weight]), "cosmos")
+        of_the_bias = torch.optim.SGD([model.bias])
+        of_the_bias.step()
+        with capturing():
+            of_the_bias.step()
+
+
+def test_a_captured_step_of_our_own_optimizer_is_refused(monkeypatch):
+    monkeypatch.setattr("sys.excepthook", None)
+    model = nn.Linear(8, 8, bias=False)
+    refuses_a_step(model, COSMOS(model.parameters()), "COSMOS")
+
+
+def in_rounds(world):
+    model = DistributedDataParallel(nn.Linear(8, 8))
+    optimizer = torch.optim.SGD(model.parameters())
+    exchange = disttrain.attach(model, optimizer, "local_sgd", steps=4, period=2)
+    refuses_a_step(model, optimizer, "the strategy")
+    exchange.finish()
+
+
+def test_a_captured_step_is_refused_where_a_strategy_works_in_it(workers):
+    workers(2, in_rounds)

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from disttrain.core.cuda_graphs import is_capturing, refuse_a_captured_step
 from disttrain.core.dtensors import is_sharded, reshard, shard_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.formatting import readable_bytes
@@ -123,6 +124,10 @@ class OtherOptimizer:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._is_in_a_trainer():
+            return
+        if self._updated.get(optimizer, True):  # one that is known to have no matrix of ours may be recorded
+            refuse_a_captured_step(self._given.name)
+        if is_capturing():
             return
         if is_an_adam(optimizer):
             self._adams.add(optimizer)

@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from disttrain.compression.exact.sizes import USUAL_RATES, bits_at
+from disttrain.core.cuda_graphs import refuse_a_captured_pass
 from disttrain.core.disk import write_atomically
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.log import WithoutRepeats, logger
@@ -40,7 +41,6 @@ from disttrain.routes.ddp import own_hook_of
 from disttrain.routes.ddp.own_hooks import OwnHook, only_averages
 from disttrain.routes.deepspeed.route import attached_engine_of
 from disttrain.routes.deepspeed.support import trains
-from disttrain.routes.refusals import refuse_graph_capture
 from disttrain.routes.switching import Switchable, SwitchableDDP, SwitchableFSDP, SwitchableZeRO
 from disttrain.strategies import DDPCastConfig, QuantizedConfig
 from disttrain.strategies.every_step import InGroupsConfig
@@ -153,7 +153,7 @@ class ProgramTrial(Guest):
 
     @ending_with_the_message()
     def before_pass(self, model: nn.Module) -> None:
-        refuse_graph_capture()
+        refuse_a_captured_pass()
         if self._clock is None:
             self._start_the_clock(next(model.parameters()).device)
         assert self._clock is not None

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.compiler import disable as uncompiled
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from disttrain.core.cuda_graphs import refuse_a_captured_step
 from disttrain.optim import MatrixOptimizer
 from disttrain.programs.unedited.step_clock import StepClock
 from disttrain.worlds.traffic import Moment
@@ -79,6 +80,7 @@ class OptimizerSteps:
         self._after(engine)
 
     def _before(self, optimizer: object, *_: Any) -> None:
+        refuse_a_captured_step("the trial")
         if self._outermost in (None, optimizer):  # its last step may have raised
             self._outermost = optimizer
             self._has_a_closure = False

@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from disttrain.core.admission import admit
 from disttrain.core.complex_pairs import as_reals, shape_as_reals
+from disttrain.core.cuda_graphs import refuse_a_captured_pass
 from disttrain.core.errors import UserError, ending_with_the_message, users_mistakes
 from disttrain.core.memory_formats import is_permuted
 from disttrain.routes.base import BaselineTraffic, RouteSetup, StrategyRoute, TrainingLoop
@@ -39,7 +40,7 @@ from disttrain.routes.parameters import (
     lay_out_in_place,
     trained_parameters,
 )
-from disttrain.routes.refusals import refuse_graph_capture, refuse_other_accelerators, refuse_what_needs_an_optimizer
+from disttrain.routes.refusals import refuse_other_accelerators, refuse_what_needs_an_optimizer
 from disttrain.strategies.base import Strategy
 from disttrain.strategies.compressed import Compressed
 from disttrain.strategies.roles import DelegatesGradients, rounds_of
@@ -188,7 +189,7 @@ class DDPRoute(StrategyRoute):
     def reduce(self, _: None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
         """Starts to average a bucket, and returns a future of its mean. This is the hook that DDP calls."""
         if self.strategy.gradients is not None:  # a CUDA graph would replay the pass without the strategy
-            refuse_graph_capture()
+            refuse_a_captured_pass()
         self._count(bucket)
         is_last = bucket.is_last()
         on_gpu = self.world.device.type == "cuda"

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.compiler import disable as uncompiled
 
+from disttrain.core.cuda_graphs import refuse_a_captured_pass
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import ending_with_the_message
 from disttrain.core.formatting import readable_bytes
 from disttrain.core.wrapping import UncopiedHook, replaced
 from disttrain.routes.base import BaselineTraffic
 from disttrain.routes.fsdp2.inner import FSDP2, FSDPGroup, ShardedParameter, default_all_gather, fsdp_groups_of
-from disttrain.routes.refusals import refuse_graph_capture
 from disttrain.routes.shard_exchange.exchange import FullShard
 from disttrain.routes.shard_exchange.passes import Passes
 from disttrain.routes.shard_exchange.proof import prove_all_gather, refuse_a_difference
@@ -66,7 +66,7 @@ class GatheredWeights:
         for each in passes.values():
             each.watch(fsdp_modules_of(module), self._undo)
             self._undo.callback(each.copy.wait)
-        refuse_a_capture = UncopiedHook(uncompiled(lambda *_: refuse_graph_capture()))
+        refuse_a_capture = UncopiedHook(uncompiled(lambda *_: refuse_a_captured_pass()))
         for fsdp_module in fsdp_modules_of(module):
             self._undo.enter_context(fsdp_module.register_forward_pre_hook(refuse_a_capture, prepend=True))
             _BY_MODULE[fsdp_module] = ref(self)

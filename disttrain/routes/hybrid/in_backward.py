@@ -23,6 +23,7 @@ from torch.autograd import Variable
 from torch.compiler import disable as uncompiled
 from torch.utils._pytree import tree_leaves
 
+from disttrain.core.cuda_graphs import refuse_a_captured_pass
 from disttrain.core.dtensors import fsdp_modules_of
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.gradient_hooks import after_each_gradient
@@ -36,7 +37,6 @@ from disttrain.routes.hybrid.own_shards import OwnShards
 from disttrain.routes.hybrid.proof import ReductionProof
 from disttrain.routes.optimizer_steps import WaitingMeans
 from disttrain.routes.partial_gradients import PartialGradients
-from disttrain.routes.refusals import refuse_graph_capture
 from disttrain.routes.step_gradients import ShardGradients
 from disttrain.strategies.base import Strategy
 
@@ -123,7 +123,7 @@ class HybridRoute(StrategyRoute):
         Reentrant checkpointing runs an FSDP module under ``no_grad``. That pass counts too, if the model was called with
         gradients.
         """
-        refuse_graph_capture()
+        refuse_a_captured_pass()
         is_recomputing = torch._C._current_graph_task_id() >= 0  # checkpointing repeats forward passes inside backward
         if fsdp_module in self._roots and not is_recomputing:
             self._in_backward = False
