@@ -7,7 +7,8 @@ return gpu.messages  # those of all processes of a group must be equal
 As with real GPUs, a tensor on the CPU raises a RuntimeError in a group that has only nccl. Groups are made as in
 torch's ``distributed_c10d.py``, of the version that is asked for:
 
-- nccl connects when a group is made if it has a ``device_id``, and from 2.15 on always. It then refuses two processes on one GPU.
+- nccl connects when a group is made if it has a ``device_id``, and from 2.15 on always. It then refuses two processes on one GPU,
+  unless they differ in ``NCCL_HOSTID``.
 - If the default group is bound to a GPU, a new nccl group splits its communicator, and so does each process outside a new group.
   Before 2.16, that also holds outside a gloo group. The split waits for all processes, here for ``patience`` at most.
 """
@@ -66,7 +67,7 @@ class GpuWithNccl(FakeCuda):
     def _meet(self, topic, ranks):
         """Returns the GPUs of these processes, once all have come."""
         store, keys = _get_default_store(), [f"fake nccl/{topic}/{rank}" for rank in ranks]
-        store.set(f"fake nccl/{topic}/{dist.get_rank()}", self.uuid)
+        store.set(f"fake nccl/{topic}/{dist.get_rank()}", f"{self.uuid} on {os.environ.get('NCCL_HOSTID')}")
         try:
             store.wait(keys, self._patience)
         except dist.DistError as error:

@@ -51,7 +51,7 @@ class MeasuredLink:
 def meet_and_measure(info: RankInfo) -> tuple[list[MeasuredLink], dict[str, str]]:
     """Connects the ranks as a run would, and runs :func:`measure`. Raises a UserError if hosts cannot reach each other."""
     try:
-        start_world(info, "gloo", may_use_gpus=False, interface=None, timeout_seconds=MEETING.total_seconds())
+        start_world(info, "gloo", device="cpu", interface=None, timeout_seconds=MEETING.total_seconds())
         return measure()
     finally:
         leave_world()

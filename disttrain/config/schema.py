@@ -222,7 +222,8 @@ class LaunchConfig(Config):
     debug: bool = False
     """Check that all workers make the same exchanges, and that strategies follow the rules. This is slower."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto: GPUs if every worker of the run has one to itself, else CPUs. A simulation uses a GPU only with cuda."""
+    """auto: GPUs if every worker of the run has one to itself, else CPUs. With cuda, workers share the GPUs if there are too
+    few. A simulation uses a GPU only with cuda."""
     emulated_step_time: Annotated[Duration, Field(gt=0)] | None = None
     """Let each step sleep this long in place of forward and backward. The exchange is real, but nothing is learned. null:
     compute."""
@@ -388,10 +389,12 @@ class RunConfig(Config):
             return DDPConfig(buffers=self.strategy.buffers)
         return self.strategy.model_copy(update={"group_size": 1}) if self.shards_in_groups else self.strategy
 
-    def workers_of(self, processes: int) -> int:
-        """Returns the number of workers that ``processes`` processes form. Under ``training.sharding``, they are of one host."""
+    def workers_of(self, processes: int, hosts: int = 1) -> int:
+        """Returns the number of workers that ``processes`` processes form, which are spread over so many ``hosts``."""
         if not self.shards_in_groups:
-            return 1 if self.is_sharded else processes
+            if not self.is_sharded:
+                return processes
+            return 1 if isinstance(self.workers_strategy, DDPConfig) else hosts
         with users_mistakes("strategy: "):
             self.strategy.check_world(processes)
         group_size: int = self.strategy.group_size  # type: ignore[attr-defined]

@@ -31,3 +31,7 @@ def format_metric(value: float | str, form: str, unit: str = "") -> str:
 
 def readable_bytes(count: float) -> str:
     return decimal(round(count))
+
+
+def counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count} {noun}s"

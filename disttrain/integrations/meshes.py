@@ -3,7 +3,6 @@
 Each device mesh is one worker, and so is each replica of a hybrid mesh.
 """
 
-import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,7 +26,7 @@ from disttrain.routes.hybrid.route import meshes_of_all
 from disttrain.strategies import DDPConfig, StrategyConfig
 from disttrain.strategies.every_step import InGroupsConfig, keeps_a_full_shard
 from disttrain.worlds import StackedWorld, TorchWorld
-from disttrain.worlds.process.rank_info import EMULATED_HOSTS, RankInfo
+from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.rendezvous import prepare_gloo
 from disttrain.worlds.process.sharding import divide
 from disttrain.worlds.shard_group import WAIT_FOR_THE_LEADER, ShardGroup
@@ -114,7 +113,6 @@ def _begin_plain(module: nn.Module, optimizers: Sequence[Optimizer], request: Re
 def _spans_hosts(shard_group: ShardGroup) -> bool:
     """Returns whether a shard group has several hosts. It asks the launcher too, because containers may have equal host names."""
     is_elsewhere = shard_group.from_leader(socket.gethostname) != socket.gethostname()
-    is_elsewhere |= bool(os.environ.get(EMULATED_HOSTS))
     with suppress(UserError):  # a script may have another launcher than torchrun
         is_elsewhere |= not RankInfo.from_environment().one_host
     return shard_group.any(is_elsewhere)

@@ -110,17 +110,19 @@ def start_workers(
     address: str = "127.0.0.1",
     inside: Callable[[int, Sequence[str]], Sequence[str]] = lambda rank, command: command,
     restarts: int = 0,
+    placing: Callable[[int], dict[str, str]] = lambda rank: {},
 ) -> Processes:
     """Starts all ranks of a run on this host. ``address`` and ``port`` are those of the rendezvous store.
 
-    ``inside(rank, command)`` may wrap a rank's command line, to run it in a network namespace.
+    ``inside(rank, command)`` may wrap a rank's command line, to run it in a network namespace. ``placing(rank)`` then returns the
+    variables of its host.
     """
     stems = log_stems(folder / "logs", range(size))
 
     def start(rank: int) -> subprocess.Popen[bytes]:
         info = RankInfo(rank, size, rank, size, restarts=restarts)
         python = inside(rank, [sys.executable, "-u", *command])
-        return start_worker(python, folder, info.variables(address, port), stems[rank], on_terminal=rank == 0)
+        return start_worker(python, folder, info.variables(address, port) | placing(rank), stems[rank], on_terminal=rank == 0)
 
     return Processes(start, size)
 

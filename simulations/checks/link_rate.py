@@ -23,7 +23,7 @@ LEAST, MOST = 2**14, 2**26
 
 def main() -> None:
     torch.set_num_threads(1)
-    world = start_world(RankInfo.from_environment(), "gloo", False, INTERFACE, 120.0)
+    world = start_world(RankInfo.from_environment(), "gloo", "cpu", INTERFACE, 120.0)
     numel = LEAST
     while all_reduce(world, numel)[1] < LONG_ENOUGH and numel < MOST:  # this also opens TCP's windows
         numel *= 2

@@ -59,16 +59,21 @@ def test_each_worker_takes_a_gpu_of_its_own(monkeypatch):
 def test_too_few_gpus_anywhere_are_told_and_all_take_cpus(monkeypatch, capsys, hosts, lack):
     assert set(choices(monkeypatch, hosts)) == {CPU}
     assert f"note: {lack}, so all workers train on CPUs" in capsys.readouterr().err
-    with pytest.raises(UserError, match=f"launch.device=cuda, but {lack}: start one worker for each GPU"):
-        choices(monkeypatch, hosts, "cuda")
 
 
-def test_containers_that_see_the_same_gpu_are_named(monkeypatch):
+def test_workers_that_insist_on_gpus_share_them_unless_a_host_has_none(monkeypatch, capsys):
+    assert choices(monkeypatch, {"a": ["xy", "xy", "xy"]}, "cuda") == gpus(0, 1, 0)
+    assert "a has 2 GPUs for 3 workers. Workers that share a GPU take turns" in capsys.readouterr().err
+    with pytest.raises(UserError, match="but torch finds no GPU on b"):
+        choices(monkeypatch, {"a": ["x"], "b": [""]}, "cuda")
+
+
+def test_containers_that_see_the_same_gpu_are_named(monkeypatch, capsys):
     monkeypatch.setattr(start, "own_gpu", lambda info: None)
     everybody = [{"host": "a", "gpu": "x"}, {"host": "b", "gpu": "y"}, {"host": "c", "gpu": "x"}]
     world = SimpleNamespace(exchange_metadata=lambda own: everybody, is_newcomer=False)
-    with pytest.raises(UserError, match="but a and c share one GPU: start one worker for each GPU"):
-        choose_device("cuda", world, RankInfo())
+    assert choose_device("auto", world, RankInfo()) == CPU
+    assert "a and c share one GPU, so all workers train on CPUs" in capsys.readouterr().err
 
 
 def test_a_worker_that_joins_takes_its_gpu_although_the_first_host_has_none(monkeypatch):
@@ -103,16 +108,17 @@ def test_without_any_gpu_nothing_is_said(monkeypatch, capsys, tmp_path):
 def started(version, uuid, backend, wanted):
     with gpus_with_nccl(version, uuid) as gpu:
         info = RankInfo.from_environment()
-        world = start_world(info, backend, wanted != "cpu", None, 60.0)
+        world = start_world(info, backend, wanted, None, 60.0)
         return world.has_nccl, choose_device(wanted, world, info).type, gpu.connected
 
 
 @pytest.mark.parametrize(("version", "uuid", "backend", "wanted", "expected"), [
     ("2.15.0", None, "auto", "auto", (True, "cuda", gpus(0))),
     ("2.15.0", "shared", "auto", "auto", (False, "cpu", [])),
+    ("2.15.0", "shared", "auto", "cuda", (True, "cuda", gpus(0))),
     pytest.param("2.14.1", None, "nccl", "auto", (True, "cuda", []), marks=pytest.mark.slow),
     pytest.param("2.15.0", None, "gloo", "auto", (False, "cuda", []), marks=pytest.mark.slow),
     pytest.param("2.15.0", None, "auto", "cpu", (False, "cpu", []), marks=pytest.mark.slow),
 ])  # fmt: skip
-def test_nccl_connects_only_once_every_worker_has_a_gpu_of_its_own(launched, version, uuid, backend, wanted, expected):
+def test_nccl_connects_only_once_the_workers_are_sure_to_take_gpus(launched, version, uuid, backend, wanted, expected):
     assert launched(2, started, version, uuid, backend, wanted) == [expected] * 2

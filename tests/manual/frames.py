@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 import disttrain
 from disttrain.cli.emulation.command import load_events
+from disttrain.cli.emulation.hosts import ImitatedHosts
 from disttrain.core.dtensors import is_sharded
 from disttrain.hub.store.joining import new_line
 from disttrain.worlds import TorchWorld
@@ -53,7 +54,7 @@ def rows_like_this(terminal, block):
 
 def events(terminal, block):
     Path("events.yaml").write_text(block.text)
-    assert len(load_events("events.yaml", 2)) == len(block.text.splitlines())
+    assert len(load_events("events.yaml", ImitatedHosts(2, 2))) == len(block.text.splitlines())
 
 
 def line_to_join(first_host):

@@ -22,7 +22,7 @@ def leave_room_for(num_files, is_hard=False):
 
 def under_a_low_limit():
     leave_room_for(4)
-    world = start_world(RankInfo.from_environment(), "gloo", False, None, 60.0)
+    world = start_world(RankInfo.from_environment(), "gloo", "cpu", None, 60.0)
     leave_room_for(1)
     before = psutil.Process().num_fds()
     lane = world.lane("rounds")

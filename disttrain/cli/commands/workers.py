@@ -164,33 +164,38 @@ def emulate(
     *overrides: Overrides,
     workers: Workers,
     bandwidth: str,
+    hosts: Workers | None = None,
     step_time: str | None = None,
     speeds: str | None = None,
     events: str | None = None,
     max_restarts: Restarts = 0,
 ) -> int:
-    """Train over worker processes of this host, each in a network namespace of its own, joined by links of the given bandwidth.
+    """Train on emulated hosts of this machine, each in a network namespace of its own, joined by links of the given bandwidth.
 
-    Linux and root only. Each worker counts as a host. Bandwidth is emulated; latency and loss are not. It removes its network,
-    however it ends.
+    Linux and root only. Bandwidth is emulated; latency and loss are not. It removes its network, however it ends. If there are
+    more workers than GPUs, a script's workers share them, and so do a config's with launch.device=cuda.
 
-    In place of a config, takes a Python script of your own, whose arguments follow --. Its process group has to use gloo.
+    In place of a config, takes a Python script of your own, whose arguments follow --. It may use nccl or gloo.
     Only the first worker prints to the terminal; the others' output is in runs/NAME/logs. To give the script a strategy, write
     disttrain attach before the whole command.
 
     Args:
-        bandwidth: Of each worker's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each worker.
+        bandwidth: Of each host's link, such as 100mbit. 100mbit/10mbit: to and from it. With commas: one for each host.
+        hosts: Divide the workers among so many hosts. Default: each worker is a host.
         step_time: Emulate compute too: a step takes so long, such as 50ms. Only for configs.
         speeds: Each worker's speed, such as 3,1. --step-time is the fastest one's, with an equal share of the batch.
         events: A YAML file of what happens during the run.
     """
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # or torch warns of each address that no name server knows
     preload("disttrain.cli.emulation.command")
-    from disttrain.cli.emulation.command import Emulation, check_config, check_options, command_of, settings
+    from disttrain.cli.emulation.command import Emulation, check_config, check_options, settings
+    from disttrain.cli.emulation.hosts import ImitatedHosts, visible_gpus
     from disttrain.cli.emulation.network import check_machine, isolated
+    from disttrain.launch.supervision import WORKER
     from disttrain.recording.run_folder import RunFolder
 
-    links, timeline = check_options(workers, bandwidth, events)
+    imitated = ImitatedHosts(workers, hosts or workers, visible_gpus())
+    links, timeline = check_options(imitated, bandwidth, events)
     if path.endswith(".py"):
         if step_time is not None or speeds is not None:
             option = "--speeds" if step_time is None else "--step-time"
@@ -200,19 +205,15 @@ def emulate(
                             "before this whole command. If it is the script's own argument, put it after --")  # fmt: skip
         check_machine()
         folder = RunFolder(_scripts_folder(path, overrides))
-        return isolated(Emulation([path, *overrides], folder, links, timeline, max_restarts).run)
+        return isolated(Emulation([path, *overrides], folder, imitated, links, timeline, max_restarts).run)
     overrides = (*overrides, *settings(step_time, speeds_of(speeds, workers)))
-    loaded = _checked(path, overrides, workers)
-    if loaded.config.training.sharding != "none":
-        raise UserError(
-            "emulate gives each process a link of its own, and training.sharding=fsdp makes one worker of them: remove it"
-        )
+    loaded = _checked(path, overrides, workers, imitated.count)
     check_config(loaded.config)
     check_machine()
     with claimed_folder(loaded) as folder:
-        command = command_of(loaded, with_directory(overrides, loaded, folder))
+        command = [*WORKER, str(loaded.path), *with_directory(overrides, loaded, folder)]
         compute = "real" if loaded.config.launch.emulated_step_time is None else "emulated"
-        return raise_on_user_error(isolated(Emulation(command, folder, links, timeline, max_restarts, compute).run))
+        return raise_on_user_error(isolated(Emulation(command, folder, imitated, links, timeline, max_restarts, compute).run))
 
 
 def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
@@ -228,12 +229,12 @@ def _scripts_folder(path: str, arguments: Sequence[str]) -> Path:
     return Path(os.path.expanduser(given[-1]))
 
 
-def _checked(path: str, overrides: Sequence[str], workers: int) -> LoadedConfig:
+def _checked(path: str, overrides: Sequence[str], workers: int, hosts: int = 1) -> LoadedConfig:
     """Loads the config, and makes all checks that are possible before a worker process starts."""
     from disttrain.config import load_config
     from disttrain.training.worker.resolving import check_files
 
     loaded = load_config(path, overrides)
-    loaded.config.check_world(loaded.config.workers_of(workers))
+    loaded.config.check_world(loaded.config.workers_of(workers, hosts))
     check_files(loaded.config)
     return loaded

@@ -13,7 +13,7 @@ A YAML file can list events that happen to the network and the workers during th
     - {at: 60s, kill: 1}                         # SIGKILL: a failure; --max-restarts decides what follows
     - {at: 70s, restart: 1}                      # kills it, and restarts all from the newest complete checkpoint
 
-Times count from the moment at which training begins.
+Times count from the moment at which training begins. A worker's link is that of its host.
 """
 
 import json
@@ -31,21 +31,22 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationInfo, field_validator
 
+from disttrain.cli.emulation.gpu_memory import GpuMemory
+from disttrain.cli.emulation.hosts import ImitatedHosts
 from disttrain.cli.emulation.network import INTERFACE, Network, NetworkError, ShapedLink, describe, parse_link, parse_links
 from disttrain.cli.planning.command import option
-from disttrain.config import LoadedConfig, RunConfig
+from disttrain.config import RunConfig
 from disttrain.config.load import read_file
 from disttrain.core.component import Config
 from disttrain.core.errors import UserError
-from disttrain.core.formatting import readable_bytes
+from disttrain.core.formatting import counted, readable_bytes
 from disttrain.core.log import logger, write_line
 from disttrain.core.quantities import PAYLOAD_SHARE, Duration, format_duration, parse_duration
 from disttrain.core.settings.errors import ConfigError
 from disttrain.core.settings.validation import validate
 from disttrain.driver.counters import InterfaceCounter
-from disttrain.launch.supervision import WORKER, Ending, Processes, all_or_none, start_until_final, supervise
+from disttrain.launch.supervision import Ending, Processes, all_or_none, start_until_final, supervise
 from disttrain.recording.run_folder import RunFolder, read_metrics, write_atomically
-from disttrain.worlds.process.rank_info import EMULATED_HOSTS
 from disttrain.worlds.process.shutdown import FAILED, USERS_MISTAKE, StopRequest
 from disttrain.worlds.process.start import available_cores
 
@@ -58,7 +59,7 @@ Worker = Annotated[int, Field(ge=0)]
 class Event(Config):
     """One event, which happens to the worker that its action names. A change of bandwidth happens to ``worker``, or to all.
 
-    It is validated with the number of ``workers`` as context.
+    It is validated with the run's ``hosts`` as context.
     """
 
     at: Duration
@@ -89,15 +90,15 @@ class Event(Config):
     @field_validator("worker", *ACTIONS[1:])
     @classmethod
     def _names_a_worker(cls, value: int | None, info: ValidationInfo) -> int | None:
-        if value is not None and value >= _workers(info):
-            raise ValueError(f"must be one of the workers 0 to {_workers(info) - 1}")
+        if value is not None and value >= _hosts(info).workers:
+            raise ValueError(f"must be one of the workers 0 to {_hosts(info).workers - 1}")
         return value
 
     @field_validator("bandwidth")
     @classmethod
     def _is_a_bandwidth(cls, value: str | None, info: ValidationInfo) -> str | None:
         if value is not None:
-            _ = parse_links(value, _workers(info)) if info.data.get("worker") is None else parse_link(value)
+            _ = parse_links(value, _hosts(info).count) if info.data.get("worker") is None else parse_link(value)
         return value
 
     def check_settings(self) -> None:
@@ -108,20 +109,20 @@ class Event(Config):
             raise ValueError(f"worker goes with bandwidth only; {given[0]} names its worker itself")
 
 
-def _workers(info: ValidationInfo) -> int:
-    return int((info.context or {})["workers"])
+def _hosts(info: ValidationInfo) -> ImitatedHosts:
+    return (info.context or {})["hosts"]
 
 
 class _Script(Config):
     events: tuple[Event, ...]
 
 
-def load_events(path: str, workers: int) -> tuple[Event, ...]:
+def load_events(path: str, hosts: ImitatedHosts) -> tuple[Event, ...]:
     """Returns the events of a YAML file, sorted by time. Raises a ConfigError that lists all mistakes at once."""
     settings = read_file(path, "events")
     if not isinstance(settings.tree.get("events"), list) and not settings.problems:
         raise ConfigError([f"{path}: must be a list of events, such as: - {{at: 5s, cut: 1}}"])
-    script = validate(settings, _Script, {"workers": workers})
+    script = validate(settings, _Script, {"hosts": hosts})
     return tuple(sorted(script.events, key=lambda event: event.at))
 
 
@@ -131,7 +132,10 @@ class EventSchedule:
     The launcher calls ``advance`` from its polling loop. The clock starts when ``has_begun`` is true for the first time.
     """
 
-    def __init__(self, events: Sequence[Event], network: Network, folder: Path, has_begun: Callable[[], bool]) -> None:
+    def __init__(
+        self, events: Sequence[Event], network: Network, hosts: ImitatedHosts, folder: Path, has_begun: Callable[[], bool]
+    ) -> None:
+        self._hosts = hosts
         self.pending, self.happened = list(events), 0
         self._network, self._log, self._has_begun, self._started = network, folder / "events.jsonl", has_begun, math.inf
 
@@ -152,26 +156,29 @@ class EventSchedule:
 
     def _execute(self, event: Event, workers: Processes) -> None:
         if event.cut is not None:
-            self._network.cut(event.cut)
+            self._network.cut(self._hosts.host_of(event.cut))
         elif event.restore is not None:
-            self._network.restore(event.restore)
+            self._network.restore(self._hosts.host_of(event.restore))
         elif event.bandwidth is None:
             workers.signal(getattr(event, event.action), SIGNALS[event.action])
         elif event.worker is not None:
-            self._network.shape(event.worker, parse_link(event.bandwidth))
+            self._network.shape(self._hosts.host_of(event.worker), parse_link(event.bandwidth))
         else:
-            for worker, link in enumerate(parse_links(event.bandwidth, len(workers))):
-                self._network.shape(worker, link)
+            for host, link in enumerate(parse_links(event.bandwidth, self._hosts.count)):
+                self._network.shape(host, link)
 
 
 MOST_WORKERS = 1000
 
 
-def check_options(workers: int, bandwidth: str, events: str | None) -> tuple[tuple[ShapedLink, ...], tuple[Event, ...]]:
-    if workers > MOST_WORKERS:
-        raise UserError(f"--workers {workers}: a bridge has ports for {MOST_WORKERS}; `disttrain simulate` takes more")
-    links = option("--bandwidth", bandwidth, lambda text: parse_links(text, workers))
-    return links, () if events is None else load_events(events, workers)
+def check_options(hosts: ImitatedHosts, bandwidth: str, events: str | None) -> tuple[tuple[ShapedLink, ...], tuple[Event, ...]]:
+    if hosts.workers > MOST_WORKERS:
+        raise UserError(f"--workers {hosts.workers}: a bridge has ports for {MOST_WORKERS}; `disttrain simulate` takes more")
+    if hosts.workers % hosts.count:
+        raise UserError(f"--hosts {hosts.count} does not divide --workers {hosts.workers}, which counts those of all hosts "
+                        f"together: for two on each host, write --workers {2 * hosts.count}")  # fmt: skip
+    links = option("--bandwidth", bandwidth, lambda text: parse_links(text, hosts.count))
+    return links, () if events is None else load_events(events, hosts)
 
 
 def settings(step_time: str | None, speeds: Sequence[float] = ()) -> list[str]:
@@ -182,17 +189,9 @@ def settings(step_time: str | None, speeds: Sequence[float] = ()) -> list[str]:
 
 
 def check_config(config: RunConfig) -> None:
-    if config.launch.backend == "nccl":
-        raise UserError("launch.backend=nccl would pass by the emulated links, directly from GPU to GPU: use gloo")
     wandb = config.recording.wandb
     if wandb is not None and wandb.mode == "online":
         raise UserError("recording.wandb.mode=online: emulated workers have no way to the internet; use offline")
-
-
-def command_of(loaded: LoadedConfig, overrides: Sequence[str]) -> list[str]:
-    """The command line of a config's workers. ``run.directory`` and ``launch.interface`` are among the ``overrides``."""
-    others = [each for each in overrides if not each.startswith("launch.backend=")]  # auto might become nccl
-    return [*WORKER, str(loaded.path), *others, "launch.backend=gloo"]
 
 
 @dataclass(frozen=True)
@@ -200,8 +199,9 @@ class Emulation:
     """One emulated run: creates the network, supervises the workers in it, and writes the report."""
 
     command: Sequence[str]
-    """The arguments of ``python``: :func:`command_of` a config, or a user's own script with its arguments."""
+    """The arguments of ``python``: those of a config's workers, or a user's own script with its arguments."""
     folder: RunFolder
+    hosts: ImitatedHosts
     links: tuple[ShapedLink, ...]
     events: tuple[Event, ...]
     max_restarts: int
@@ -209,13 +209,17 @@ class Emulation:
 
     def run(self, stop: StopRequest) -> int:
         """Runs the emulation to its end, inside :func:`isolated`; returns the exit code."""
-        network, num_workers, links = Network(self.links), len(self.links), describe(self.links)
-        write_line(f"network   {num_workers} workers on a bridge, links {links}; bandwidth is emulated, latency is not")
+        network, num_workers, links = Network(self.links), self.hosts.workers, describe(self.links)
+        of_hosts = "" if self.hosts.size == 1 else f" of {counted(self.hosts.count, 'host')}"
+        write_line(f"network   {num_workers} workers{of_hosts} on a bridge, links {links}; bandwidth is emulated, latency is not")
+        if self.hosts.share_gpus and self.command[0].endswith(".py"):  # a config's run says it once it has chosen its device
+            write_line(f"gpus      {self.hosts.line_on_sharing()}")
         if os.getloadavg()[0] > available_cores():
             logger.warning("this machine is busy already, so steps may take longer than they should")
         after_step = max((record["step"] for record in _records(self.folder)), default=0)
         began = time.monotonic()
-        results = self._train(network, stop)
+        memory = GpuMemory(self.hosts.gpus)
+        results = self._train(network, stop) | {"gpu_bytes": memory.stop()}
         if results["exit_code"] != USERS_MISTAKE:
             results |= {"workers": num_workers, "compute": self.compute, "wall_seconds": time.monotonic() - began}
             results |= {"nominal": links, "nominal_bits_per_second": min(link.slowest for link in self.links)}
@@ -226,17 +230,15 @@ class Emulation:
 
     def _train(self, network: Network, stop: StopRequest) -> dict[str, Any]:
         folder, last = self.folder.path, 0
-        timeline = EventSchedule(self.events, network, folder, self._start_detector(network))
-        ports = [InterfaceCounter(f"w{worker}") for worker in range(len(self.links))]
-        os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE  # inherited by scripts, which start process groups of their own
-        os.environ[EMULATED_HOSTS] = "1"
-        if self.command[0].endswith(".py"):  # or each worker's threads would spin on all cores, and hide the link's time
-            os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cores() // len(self.links))))
+        timeline = EventSchedule(self.events, network, self.hosts, folder, self._start_detector(network))
+        ports = [InterfaceCounter(f"w{host}") for host in range(len(self.links))]
+        # Otherwise each host's threads would spin on all cores, and hide the link's time.
+        os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cores() // self.hosts.workers)))
 
         def start(restarts: int) -> Ending:
             nonlocal last
             last = restarts
-            workers = network.start(self.command, folder, restarts)
+            workers = network.start(self.command, folder, self.hosts, restarts)
             finished = partial(all_or_none, workers, folder)
             return supervise(workers, stop, folder, lambda codes: finished(codes) or timeline.advance(workers))
 
@@ -247,7 +249,7 @@ class Emulation:
             code = FAILED
         for event in timeline.pending:
             logger.warning(f"the run ended before this could happen: {event}")
-        sent = [port.counts()["interface_received_bytes"] for port in ports]  # a bridge's port receives what a worker sends
+        sent = [port.counts()["interface_received_bytes"] for port in ports]  # a bridge's port receives what a host sends
         return {"exit_code": code, "events": timeline.happened, "restarts": last, "sent_bytes": sent}
 
     def _start_detector(self, network: Network) -> Callable[[], bool]:
@@ -308,8 +310,11 @@ def lines(results: dict[str, Any]) -> list[str]:
     text = [f"emulated         {results['workers']} workers, links {results['nominal']}; compute is {results['compute']}"]
     if "interface_sent_bytes" not in results:  # a user's own script
         sent, rate = max(results["sent_bytes"]), PAYLOAD_SHARE * results["nominal_bits_per_second"]
-        text.append(f"links            carried {readable_bytes(sent)} from the worker that sent most: "
+        text.append(f"links            carried {readable_bytes(sent)} from the host that sent most: "
                     f"{sent * 8 / rate:.1f} s over the slowest link, of {results['wall_seconds']:.1f} s")  # fmt: skip
+    if results.get("gpu_bytes"):
+        text.append(f"gpu memory       {readable_bytes(results['gpu_bytes'] / results['workers'])} for each worker at the peak, "
+                    "on average. That includes CUDA's context, nccl's buffers and torch's cache")  # fmt: skip
     if results["restarts"]:
         text.append(f"restarts         {results['restarts']}; {results['wall_seconds']:.1f} s from the first start to the end. "
                     "Seconds and bytes of steps that were made again are not counted below")  # fmt: skip

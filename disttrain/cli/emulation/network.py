@@ -1,15 +1,15 @@
-"""Creates a bridge and a network namespace for each worker, joined by links whose bandwidth is shaped in both directions.
+"""Creates a bridge and a network namespace for each host, joined by links whose bandwidth is shaped in both directions.
 
-Everything lives in the anonymous network namespace of one process and has no name outside it. A worker's namespace is anonymous
+Everything lives in the anonymous network namespace of one process and has no name outside it. A host's namespace is anonymous
 too: a sleeping child holds it. The parent is PID 1 of its own PID namespace (:func:`isolated`). When the parent ends, in whatever
 way, the kernel kills the sleeping processes and removes namespaces, links and shapers. Nothing can be left behind.
 
-A link is a veth pair. ``eth0`` lies in the worker's namespace, where a token bucket (tc-tbf) shapes what the worker sends. ``wN``
-lies at the bridge, where another one shapes what the worker receives. Latency and loss are not emulated.
+A link is a veth pair. ``eth0`` lies in the host's namespace, where a token bucket (tc-tbf) shapes what the host sends. ``wN``
+lies at the bridge, where another one shapes what the host receives. Latency and loss are not emulated.
 
-                              ┌ w0 ── eth0  10.77.0.1   worker 0
+                              ┌ w0 ── eth0  10.77.0.1   host 0
         10.77.255.1  bridge ──┤
-                              └ w1 ── eth0  10.77.0.2   worker 1
+                              └ w1 ── eth0  10.77.0.2   host 1
 """
 
 import contextlib
@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from disttrain.cli.emulation.hosts import ImitatedHosts
 from disttrain.core.errors import UserError
 from disttrain.core.log import logger
 from disttrain.core.quantities import format_bit_rate, parse_both_ways, split_links
@@ -37,14 +38,14 @@ LEAST = 100_000
 
 
 class ShapedLink(NamedTuple):
-    """The bandwidth of one worker's link, to the worker and from it, in bits per second; frame headers count."""
+    """The bandwidth of one host's link, to the host and from it, in bits per second; frame headers count."""
 
     down: int
     up: int
 
     @property
     def slowest(self) -> int:
-        """The slower direction. A collective waits for it, because every worker sends as much as it receives."""
+        """The slower direction. A collective waits for it, because every host sends as much as it receives."""
         return min(self.down, self.up)
 
     def __str__(self) -> str:
@@ -53,17 +54,17 @@ class ShapedLink(NamedTuple):
 
 
 def parse_link(text: str) -> ShapedLink:
-    """Parses one link: ``100mbit``, or ``100mbit/10mbit`` (to the worker, from the worker)."""
+    """Parses one link: ``100mbit``, or ``100mbit/10mbit`` (to the host, from the host)."""
     link = ShapedLink(*parse_both_ways(text))
     if link.slowest < LEAST:
         raise ValueError(f"must be at least {format_bit_rate(LEAST)}")
     return link
 
 
-def parse_links(spec: str, workers: int) -> tuple[ShapedLink, ...]:
-    """Every worker's link: ``100mbit`` for all, or ``100mbit,100mbit/10mbit,1gbit`` for one each."""
+def parse_links(spec: str, num_hosts: int) -> tuple[ShapedLink, ...]:
+    """Every host's link: ``100mbit`` for all, or ``100mbit,100mbit/10mbit,1gbit`` for one each."""
     links = []
-    for part in split_links(spec, workers):
+    for part in split_links(spec, num_hosts):
         try:
             links.append(parse_link(part))
         except ValueError as error:
@@ -79,10 +80,10 @@ def describe(links: tuple[ShapedLink, ...]) -> str:
 
 
 INTERFACE = "eth0"
-"""The name of every worker's interface, in its own namespace."""
+"""The name of every host's interface, in its own namespace."""
 BRIDGE = "10.77.255.1"
 CONGESTION_CONTROL = "reno"
-"""TCP's algorithm in the workers' namespaces, whatever this machine itself uses. Every kernel has it, and it keeps a link without
+"""TCP's algorithm in the hosts' namespaces, whatever this machine itself uses. Every kernel has it, and it keeps a link without
 loss full. bbr pauses for 0.2 s every 10 s to measure the latency; every fourth all-reduce at 10 Mbit/s took a fifth longer with
 it.
 """
@@ -175,7 +176,7 @@ def _work_inside(work: Callable[[StopRequest], int], stop: StopRequest) -> NoRet
 
 
 class Network:
-    """The network of all workers, with one link for each. Create it once per process, inside :func:`isolated`."""
+    """The network of all hosts, with one link for each. Create it once per process, inside :func:`isolated`."""
 
     def __init__(self, links: Sequence[ShapedLink]) -> None:
         _run("ip", "link", "set", "lo", "up")
@@ -184,50 +185,55 @@ class Network:
         _run("ip", "link", "set", "bridge", "up")
         enter = functools.partial(_call_kernel, "unshare", CLONE_NEWNET)
         self._holders = [subprocess.Popen(["sleep", "infinity"], stdin=subprocess.DEVNULL, preexec_fn=enter) for _ in links]
-        self._shapers: dict[int, tuple[ShapedLink, int]] = {}  # each worker's link, and its shapers' handle
-        for worker, link in enumerate(links):
-            self._connect(worker)
-            self.shape(worker, link)
+        self._shapers: dict[int, tuple[ShapedLink, int]] = {}  # each host's link, and its shapers' handle
+        for host, link in enumerate(links):
+            self._connect(host)
+            self.shape(host, link)
 
-    def start(self, command: Sequence[str], folder: Path, restarts: int = 0) -> Processes:
+    def start(self, command: Sequence[str], folder: Path, hosts: ImitatedHosts, restarts: int = 0) -> Processes:
         self._store = serve_store(one_host=False)  # for the rendezvous, at the bridge; must live as long as the workers
-        return start_workers(command, folder, len(self._holders), self._store.port, BRIDGE, self.inside, restarts)
+        placing = functools.partial(hosts.variables, interface=INTERFACE, is_a_script=command[0].endswith(".py"))
+
+        def inside(rank: int, python: Sequence[str]) -> list[str]:
+            return self.inside(hosts.host_of(rank), python)
+
+        return start_workers(command, folder, hosts.workers, self._store.port, BRIDGE, inside, restarts, placing)
 
     def workers_connect(self) -> bool:
         """Whether a started worker has begun to connect to the others, as torch's ``init_process_group`` does."""
         return bool(self._store.num_keys())
 
-    def inside(self, worker: int, command: Sequence[str]) -> list[str]:
-        """The command line that runs ``command`` in the namespace of ``worker``. The process keeps its id and its parent."""
-        return ["nsenter", "-t", str(self._holders[worker].pid), "-n", *command]
+    def inside(self, host: int, command: Sequence[str]) -> list[str]:
+        """The command line that runs ``command`` in the namespace of ``host``. The process keeps its id and its parent."""
+        return ["nsenter", "-t", str(self._holders[host].pid), "-n", *command]
 
-    def shape(self, worker: int, link: ShapedLink) -> None:
-        """Changes the bandwidth of a worker's link. If a bucket shrinks, the queues are dropped, and TCP sends them again."""
-        earlier, handle = self._shapers.get(worker, (link, 1))
+    def shape(self, host: int, link: ShapedLink) -> None:
+        """Changes the bandwidth of a host's link. If a bucket shrinks, the queues are dropped, and TCP sends them again."""
+        earlier, handle = self._shapers.get(host, (link, 1))
         if any(bucket_bytes(new) < bucket_bytes(old) for new, old in zip(link, earlier, strict=True)):
             handle = 2 if handle == 1 else 1  # a waiting segment that is larger than the bucket would block its queue for ever
-        self._shapers[worker] = link, handle
-        for command in shaping(f"w{worker}", link.down, handle):
+        self._shapers[host] = link, handle
+        for command in shaping(f"w{host}", link.down, handle):
             _run(*command)
         for command in shaping(INTERFACE, link.up, handle):
-            _run(*self.inside(worker, command))
+            _run(*self.inside(host, command))
 
-    def cut(self, worker: int) -> None:
-        """Cuts a worker's link, as if a cable were pulled: nothing gets through, and connections are not reset."""
-        _run("ip", "link", "set", f"w{worker}", "down")
+    def cut(self, host: int) -> None:
+        """Cuts a host's link, as if a cable were pulled: nothing gets through, and connections are not reset."""
+        _run("ip", "link", "set", f"w{host}", "down")
 
-    def restore(self, worker: int) -> None:
-        _run("ip", "link", "set", f"w{worker}", "up")
+    def restore(self, host: int) -> None:
+        _run("ip", "link", "set", f"w{host}", "up")
 
-    def _connect(self, worker: int) -> None:
-        port, namespace = f"w{worker}", str(self._holders[worker].pid)
-        address = f"10.77.{(worker + 1) // 256}.{(worker + 1) % 256}/16"
+    def _connect(self, host: int) -> None:
+        port, namespace = f"w{host}", str(self._holders[host].pid)
+        address = f"10.77.{(host + 1) // 256}.{(host + 1) % 256}/16"
         _run("ip", "link", "add", port, "type", "veth", "peer", "name", INTERFACE, "netns", namespace)
         _run("ip", "link", "set", port, "master", "bridge", "up")
-        _run(*self.inside(worker, ["ip", "address", "add", address, "dev", INTERFACE]))
-        _run(*self.inside(worker, ["sh", "-c", f"echo {CONGESTION_CONTROL} > /proc/sys/net/ipv4/tcp_congestion_control"]))
+        _run(*self.inside(host, ["ip", "address", "add", address, "dev", INTERFACE]))
+        _run(*self.inside(host, ["sh", "-c", f"echo {CONGESTION_CONTROL} > /proc/sys/net/ipv4/tcp_congestion_control"]))
         for name in ("lo", INTERFACE):
-            _run(*self.inside(worker, ["ip", "link", "set", name, "up"]))
+            _run(*self.inside(host, ["ip", "link", "set", name, "up"]))
 
 
 def bucket_bytes(rate: int) -> int:

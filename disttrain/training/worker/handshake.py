@@ -112,7 +112,7 @@ def _connect(config: RunConfig, info: RankInfo) -> TorchWorld:
     start_cpu(launch.threads, info.local_world_size)
     if info.meeting_point:
         return start_elastic_world(info, launch.backend, launch.timeout)
-    return start_world(info, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+    return start_world(info, launch.backend, launch.device, launch.interface, launch.timeout)
 
 
 def refuse_other_settings(world: World, config: RunConfig) -> None:

@@ -64,7 +64,7 @@ class ShardedProcess(WorkerProcess):
         self._stop_request, launch, own = stop_request, config.launch, info.in_its_site()
         start_cpu(launch.threads, max(info.local_world_size, own.local_world_size))
         return_freed_memory()
-        everybody = self._everybody = start_world(own, launch.backend, launch.device != "cpu", launch.interface, launch.timeout)
+        everybody = self._everybody = start_world(own, launch.backend, launch.device, launch.interface, launch.timeout)
         hosts = [each["first"] for each in introduce(everybody, first=own.rank - own.local_rank)]
         if everybody.hosts.are_scattered:  # then a local rank does not lead to its host's first process
             hosts = list(everybody.hosts.numbers)

@@ -16,7 +16,6 @@ import torch.distributed as dist
 
 from disttrain.core.log import logger
 from disttrain.worlds.consoles import is_a_ray_worker
-from disttrain.worlds.process.rank_info import EMULATED_HOSTS
 from disttrain.worlds.torch_world import TorchWorld
 
 SEVERAL_CONTAINERS = (
@@ -32,8 +31,6 @@ ONLY_NAMES = (
 
 def launchers_local_rank() -> int | None:
     """Returns this process's number among those that one agent of its launcher has started; None if no agent has said so."""
-    if os.environ.get(EMULATED_HOSTS):
-        return 0
     given = os.environ.get("LOCAL_RANK", "")
     has_an_agent = "LOCAL_WORLD_SIZE" in os.environ or "CROSS_RANK" in os.environ  # torchrun's, or DeepSpeed's
     return int(given) if given.isdecimal() and has_an_agent and not is_a_ray_worker() else None
@@ -42,10 +39,12 @@ def launchers_local_rank() -> int | None:
 def ranks_by_the_launcher() -> frozenset[int]:
     """Returns the processes of this host, if the launcher has said which they are, and that others are elsewhere."""
     local_rank = launchers_local_rank()
-    size = "1" if os.environ.get(EMULATED_HOSTS) else os.environ.get("LOCAL_WORLD_SIZE", "")
+    size = os.environ.get("LOCAL_WORLD_SIZE", "")
     if local_rank is None or not size.isdecimal() or int(size) >= dist.get_world_size():
         return frozenset()
     first = dist.get_rank() - local_rank
+    if local_rank == 0 and int(os.environ.get("GROUP_WORLD_SIZE", "0")) * int(size) == dist.get_world_size():
+        first = int(os.environ["GROUP_RANK"]) * int(size)  # the local rank may be a virtual one
     return frozenset(range(first, first + int(size)))
 
 
@@ -56,9 +55,9 @@ def find_hosts(
 
     With ``is_quiet``, it leaves it to a later handshake to say what it assumes.
     """
-    local_rank = launchers_local_rank() if local_rank is None or os.environ.get(EMULATED_HOSTS) else local_rank
+    local_rank = launchers_local_rank() if local_rank is None else local_rank
     place = {"kernel": "", "network": "", "local_rank": local_rank, "agent": None}
-    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" and not os.environ.get(EMULATED_HOSTS):
+    if os.environ.get("LOCAL_WORLD_SIZE", "1") != "1":
         place["agent"] = os.environ.get("GROUP_RANK")
     if sys.platform == "linux":
         place |= {"kernel": Path("/proc/sys/kernel/random/boot_id").read_text(), "network": os.readlink("/proc/self/ns/net")}

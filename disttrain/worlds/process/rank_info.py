@@ -23,8 +23,6 @@ OTHERS = {  # variables with the number of processes, set by launchers whose ran
 }
 SCRIPTS_FOLDER = "DISTTRAIN_FOLDER"
 """Names the run folder that the launcher has made, for a user's script whose config names none."""
-EMULATED_HOSTS = "DISTTRAIN_EMULATED_HOSTS"
-"""Is set if every worker has an emulated link of its own, and so counts as a host, although all share one machine."""
 # disttrain's launcher passes the fields of RankInfo that torchrun lacks in these variables.
 MEETING_POINT = "DISTTRAIN_MEETING_POINT"
 PROCESSES = "DISTTRAIN_PROCESSES"

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.core.errors import UserError
+from disttrain.core.formatting import counted
 from disttrain.core.log import logger
 from disttrain.worlds import TorchWorld
 from disttrain.worlds.process.network import gloo_on, listen_on, loopback
@@ -66,8 +67,18 @@ def _has_one_each(identities: list[Any]) -> bool:
     return len({each for each in identities if isinstance(each, str)}) == len(identities)
 
 
+def _may_take_gpus(wanted: str, identities: list[Any]) -> bool:
+    """Whether workers with these GPUs train on them. They share one only if the user insists on GPUs."""
+    return _has_one_each(identities) or (wanted == "cuda" and all(identities))
+
+
+def _pose_as_a_host(info: RankInfo) -> None:
+    """nccl refuses two processes on one GPU, unless it takes them for different machines. It reads this at its first use."""
+    os.environ["NCCL_HOSTID"] = f"disttrain-worker-{info.rank}"
+
+
 def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
-    """Returns this worker's device: a GPU if every worker that starts the run has one to itself, else the CPU.
+    """Returns this worker's device: a GPU if every worker that starts the run may take one, else the CPU.
 
     All of those workers must call it, and all decide alike. A later joiner of an elastic run takes its GPU, whatever the others
     have.
@@ -76,21 +87,22 @@ def choose_device(wanted: str, world: World, info: RankInfo) -> torch.device:
     own: dict[str, Any] = {"host": socket.gethostname(), "gpu": _identity(gpu)}
     everybody = [own] if world.is_newcomer else world.exchange_metadata(own)
     gpus = [worker["gpu"] for worker in everybody]
-    if gpu is not None and _has_one_each(gpus):
+    if gpu is not None and _may_take_gpus(wanted, gpus):
+        if not _has_one_each(gpus) and info.rank == 0:
+            logger.info(f"note: {_lack_of_gpus(everybody)}. Workers that share a GPU take turns, so their times are no forecast")
         torch.cuda.set_device(gpu)
         return gpu
     if wanted == "cpu":
         return CPU
-    if any(gpus):
-        lack = _lack_of_gpus(everybody)
-        if wanted == "cuda":
-            raise UserError(f"launch.device=cuda, but {lack}: start one worker for each GPU")
-        if info.rank == 0:
-            logger.info(f"note: {lack}, so all workers train on CPUs; to use the GPUs, start one worker for each")
-    elif wanted == "cuda":
-        raise UserError(f"launch.device=cuda, but {NO_GPU}")
-    else:
+    if wanted == "cuda":
+        without = next(worker["host"] for worker in everybody if worker["gpu"] is None)
+        lack = f"torch finds no GPU on {without}: see `disttrain doctor` there" if any(gpus) else NO_GPU
+        raise UserError(f"launch.device=cuda, but {lack}")
+    if not any(gpus):
         _note_unusable_gpus(info)
+    elif info.rank == 0:
+        cure = "start one worker for each" + (", or let workers share them by launch.device=cuda" if all(gpus) else "")
+        logger.info(f"note: {_lack_of_gpus(everybody)}, so all workers train on CPUs; to use the GPUs, {cure}")
     return CPU
 
 
@@ -101,13 +113,9 @@ def _lack_of_gpus(everybody: list[dict[str, Any]]) -> str:
     gpus = Counter(host for host, _ in distinct)
     for host in workers:
         if gpus[host] < workers[host]:
-            return f"{host} has {_counted(gpus[host], 'GPU')} for {_counted(workers[host], 'worker')}"
+            return f"{host} has {counted(gpus[host], 'GPU')} for {counted(workers[host], 'worker')}"
     shared, _ = Counter(worker["gpu"] for worker in everybody).most_common(1)[0]
     return f"{' and '.join(worker['host'] for worker in everybody if worker['gpu'] == shared)} share one GPU"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _note_unusable_gpus(info: RankInfo) -> None:
@@ -123,10 +131,11 @@ def be_deterministic() -> None:
     torch.use_deterministic_algorithms(True)  # type: ignore[no-untyped-call]
 
 
-def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str | None, timeout_seconds: float) -> TorchWorld:
+def start_world(info: RankInfo, backend: str, device: str, interface: str | None, timeout_seconds: float) -> TorchWorld:
     """Connects to the other workers. A process group that exists already (Ray Train, a user's own script) is used as it is.
 
-    With the backend ``auto``, tensors on GPUs travel by nccl where every step needs them, and by gloo otherwise.
+    With the backend ``auto``, tensors on GPUs travel by nccl where every step needs them, and by gloo otherwise. ``device``
+    is the wanted one: auto, cpu or cuda.
     """
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
@@ -134,7 +143,7 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
             listen_on(interface, info.one_host)
         prepare_gloo()
         return TorchWorld(timeout=timeout)
-    sees_gpus = may_use_gpus and has_nccl() and torch.cuda.is_available()
+    sees_gpus = device != "cpu" and has_nccl() and torch.cuda.is_available()
     if backend == "nccl" and not sees_gpus:
         raise UserError("launch.backend=nccl needs a GPU for every worker, and this one has none: use gloo or auto")
     listen_on(interface, info.one_host)
@@ -146,9 +155,11 @@ def start_world(info: RankInfo, backend: str, may_use_gpus: bool, interface: str
         store = rendezvous.store
         if not info.one_host:
             connect_hosts(rendezvous)
-        everybody = rendezvous.gather({"nccl": _identity(gpu)})
-        if not _has_one_each([worker["nccl"] for worker in everybody]):
+        gpus = [worker["nccl"] for worker in rendezvous.gather({"nccl": _identity(gpu)})]
+        if not _may_take_gpus(device, gpus):
             gpu = None  # nccl would fail before choose_device() could say why
+        elif not _has_one_each(gpus):
+            _pose_as_a_host(info)
     make_room_for_peers(info.world_size)
     # From 2.15 on, torch connects nccl at once, on a GPU that it guesses unless it is told. Before, telling it would make a
     # script's own gloo subgroups hang.
@@ -166,7 +177,7 @@ def start_site(
     start_cpu(threads, info.local_world_size)
     num_processes = dist.get_world_size() if dist.is_initialized() else info.world_size
     if num_processes > 1:
-        world = start_world(info, backend, device != "cpu", interface, timeout_seconds)
+        world = start_world(info, backend, device, interface, timeout_seconds)
         return ShardGroup(), choose_device(device, world, info)
     if device == "cpu":
         return BaseShardGroup(), CPU

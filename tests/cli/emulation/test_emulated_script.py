@@ -40,6 +40,37 @@ def test_a_scripts_workers_divide_the_cores_unless_the_user_sets_their_threads(t
     assert f"with {asked or max(1, available_cores() // 2)} threads" in output
 
 
+PLACES = """
+import os, socket, sys
+names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
+with socket.socket(type=socket.SOCK_DGRAM) as probe:
+    probe.connect((os.environ["MASTER_ADDR"], 1))
+    print(*map(os.environ.get, names), probe.getsockname()[0], file=open(f"{sys.argv[2]}/{os.environ['RANK']}.txt", "w"))
+"""
+
+
+@needs_root
+@pytest.mark.slow
+def test_the_workers_of_a_host_share_its_address_and_have_torchruns_variables(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    code, _, error = Emulation(tmp_path, tmp_path, "--hosts", "2", workers=4, script=PLACES).end()
+    assert code == 0, error
+    told = [(tmp_path / f"{rank}.txt").read_text().strip() for rank in range(4)]
+    assert told == ["0 0 2 0 10.77.0.1", "1 1 2 0 10.77.0.1", "2 0 2 1 10.77.0.2", "3 1 2 1 10.77.0.2"]
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize(("sharding", "strategy"), [("none", "quantized"), ("full", "quantized"), ("fsdp", "gossip")])
+def test_a_config_runs_on_hosts_of_several_processes(tmp_path, sharding, strategy):
+    settings = f"training.sharding={sharding}", f"strategy.name={strategy}", "training.steps=12"
+    emulation = Emulation(tmp_path, *settings, "--hosts", "2", workers=4, events="- {at: 0s, bandwidth: 50mbit, worker: 3}")
+    code, output, error = emulation.end(timeout=240)
+    assert code == 0, error
+    assert "4 workers of 2 hosts" in output
+    assert 0 < max(emulation.report()["sent_bytes"]) < 12 * 4 * 110_944
+
+
 LOOP = """
 import sys, torch, disttrain
 from torch.nn.parallel import DistributedDataParallel

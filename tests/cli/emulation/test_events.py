@@ -3,6 +3,7 @@
 import pytest
 
 from disttrain.cli.emulation.command import ACTIONS, load_events
+from disttrain.cli.emulation.hosts import ImitatedHosts
 from disttrain.core.errors import UserError
 
 
@@ -14,7 +15,7 @@ def written(folder, text):
 
 def test_events_come_in_the_order_of_their_times(tmp_path):
     script = "- {at: 1min, kill: 1}\n- {at: 5s, bandwidth: '100mbit,10mbit'}\n- {at: 500ms, bandwidth: 1gbit/1mbit, worker: 1}\n"
-    events = load_events(written(tmp_path, script), 2)
+    events = load_events(written(tmp_path, script), ImitatedHosts(2, 2))
     assert [str(event) for event in events] == [
         "0.5s: bandwidth 1gbit/1mbit for worker 1", "5s: bandwidth 100mbit,10mbit", "60s: kill worker 1",
     ]  # fmt: skip
@@ -23,7 +24,7 @@ def test_events_come_in_the_order_of_their_times(tmp_path):
 
 @pytest.mark.parametrize("action", ACTIONS[1:])
 def test_every_action_names_its_worker(tmp_path, action):
-    (event,) = load_events(written(tmp_path, f"- {{at: 0s, {action}: 1}}"), 2)
+    (event,) = load_events(written(tmp_path, f"- {{at: 0s, {action}: 1}}"), ImitatedHosts(2, 2))
     assert (event.action, getattr(event, action)) == (action, 1)
 
 
@@ -47,14 +48,14 @@ def test_every_action_names_its_worker(tmp_path, action):
 def test_a_mistake_is_told_by_line_event_key_and_what_is_allowed(tmp_path, event, words):
     path = written(tmp_path, f"- {{at: 1s, cut: 1}}\n- {event}\n")
     with pytest.raises(UserError) as error:
-        load_events(path, 2)
+        load_events(path, ImitatedHosts(2, 2))
     assert f"{path}:2: {words}" in str(error.value)
 
 
 def test_all_mistakes_are_told_at_once(tmp_path):
     path = written(tmp_path, "- {at: 1s, cut: 5}\n- {at: soon, kill: 0}\n- {at: 1s, at: 2s, kill: 0}\n")
     with pytest.raises(UserError) as error:
-        load_events(path, 2)
+        load_events(path, ImitatedHosts(2, 2))
     places = sorted(line.split(": ")[1] for line in str(error.value).splitlines())
     assert [place.partition(".")[0] for place in places] == ["events[0]", "events[1]", "events[2]"]
 
@@ -64,9 +65,9 @@ def test_all_mistakes_are_told_at_once(tmp_path):
 )
 def test_what_is_no_list_is_refused(tmp_path, text, words):
     with pytest.raises(UserError, match=words):
-        load_events(written(tmp_path, text), 2)
+        load_events(written(tmp_path, text), ImitatedHosts(2, 2))
 
 
 def test_a_file_that_is_not_there_is_named():
     with pytest.raises(UserError, match="/nowhere: cannot be read: no such file"):
-        load_events("/nowhere", 2)
+        load_events("/nowhere", ImitatedHosts(2, 2))

@@ -33,7 +33,7 @@ def test_too_little_is_not_reported():
     assert steps(RECORDS[:1], 160e3) == {} == steps([], 160e3)
     assert lines(FACTS | steps([], 160e3)) == [
         "emulated         2 workers, links 1mbit; compute is emulated",
-        "links            carried 200.0 kB from the worker that sent most: 10.0 s over the slowest link, of 20.0 s",
+        "links            carried 200.0 kB from the host that sent most: 10.0 s over the slowest link, of 20.0 s",
     ]
 
 

@@ -16,7 +16,7 @@ import disttrain
 
 disttrain.prepare_gloo()  # finds the way to the other hosts; it comes first, because on CPUs SFTConfig connects them already
 gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-on_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # workers cannot share a GPU
+on_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))  # under torchrun, workers cannot share a GPU
 bf16 = on_gpu and torch.cuda.get_device_capability()[0] >= 8  # a T4 or V100 is fast only in float16
 # transformers 5.23 has renamed this argument
 checkpointing = "activation_checkpointing" if hasattr(SFTConfig, "activation_checkpointing") else "gradient_checkpointing"
