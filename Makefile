@@ -5,7 +5,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 # Tests start many processes: without compiled files, each would compile our code anew.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: quickstart test test-medium test-triton test-deepspeed test-ray test-slow test-slow-deepspeed test-newest test-oldest test-recipe-floors same-results lint docs reference bench clean
+.PHONY: quickstart test test-medium test-gpu test-triton test-deepspeed test-ray test-slow test-slow-deepspeed test-newest test-oldest test-recipe-floors same-results lint docs reference bench clean
 
 # Settings are passed on, as in `make quickstart training.steps=100`. Unlike make's variables, they have a dot in their name.
 SETTINGS = $(foreach each,$(MAKEOVERRIDES),$(if $(findstring .,$(firstword $(subst =, ,$(each)))),$(each)))
@@ -25,6 +25,15 @@ test-medium: .venv/ready-dev
 TRITON ?= 3.9.0
 test-triton: .venv/ready-dev .venv-triton/$(TRITON)/ready
 	TRITON_INTERPRET=1 PYTHONPATH=$(CURDIR)/.venv-triton/$(TRITON) $(BIN)/pytest --numprocesses 2 tests/compression/with_triton/test_*.py
+
+# The real thing, on one GPU. It installs nothing, and takes .venv if that is there: otherwise PYTHON needs pytest and what we import.
+# Each of pytest's processes has up to four workers, which take turns on the GPU.
+GPU_PYTHON ?= $(if $(wildcard .venv/ready-dev),$(BIN)/python,$(PYTHON))
+test-gpu:
+	$(GPU_PYTHON) -m tests.device
+	DISTTRAIN_TEST_DEVICE=cuda:0 PYTHONPATH=$(CURDIR):$(CURDIR)/.venv-deepspeed/$(DEEPSPEED)$${PYTHONPATH:+:$$PYTHONPATH} \
+		$(GPU_PYTHON) -m pytest -m '' -rfEs --numprocesses $$((($$(nproc) + 1) / 2)) --maxprocesses 8 --maxschedchunk 1 \
+		$(OPTIONS) $$(grep -v '^#' tests/on_a_gpu.txt)
 
 # The route for ZeRO, with real DeepSpeed on CPUs. It stays outside .venv too. `DEEPSPEED=0.19.9` tries another version.
 OLDEST_DEEPSPEED := 0.16.8
@@ -66,6 +75,7 @@ test-oldest: test-recipe-floors .venv-deepspeed/$(PINNED_DEEPSPEED)/ready
 	PYTHONPATH=$(CURDIR)/.venv-deepspeed/$(PINNED_DEEPSPEED) .venv-oldest/bin/pytest --numprocesses 2 tests/routes/deepspeed/with_deepspeed/test_*.py
 
 # DDP, ZeRO and the optimizers in the oldest environment that a recipe may have. The Trainers are those that open-r1 pins.
+# The kernels are compiled with that torch's own Triton.
 RECIPE_BIN := .venv-recipes/bin
 test-recipe-floors:
 	test -x $(RECIPE_BIN)/python || $(OLDEST_PYTHON) -m venv .venv-recipes

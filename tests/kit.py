@@ -46,6 +46,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain.worlds.process.key_value_stores import serve_store
+from tests.device import DEVICE, ON_A_GPU
 from tests.faults import PRINT_OWN_STACK, PRINT_STACKS, check_all_have_struck
 from tests.leftovers import Inventory, Settings, disconnect
 
@@ -84,7 +85,7 @@ def idle() -> Iterator[list["Worker"]]:
 @pytest.fixture
 def kept(request: pytest.FixtureRequest, idle: list["Worker"]) -> list["Worker"] | None:
     """The workers that this test may share with others; None if it needs new ones."""
-    return None if any(request.node.get_closest_marker(name) for name in ("new_processes", "slow")) else idle
+    return None if ON_A_GPU or any(request.node.get_closest_marker(name) for name in ("new_processes", "slow")) else idle
 
 
 @pytest.fixture
@@ -282,10 +283,18 @@ def _in_world(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
 
     from disttrain.worlds import TorchWorld
 
-    timeout = timedelta(seconds=30)
-    dist.init_process_group("gloo", timeout=timeout)
+    timeout = timedelta(seconds=150 if ON_A_GPU else 30)  # there, workers first compile kernels
+    if ON_A_GPU:
+        os.environ |= {"NCCL_HOSTID": f"worker-{os.environ['RANK']}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_NET": "Socket"}
+        torch.cuda.set_device(DEVICE)
+        torch.cuda.init()
+    dist.init_process_group("cpu:gloo,cuda:nccl" if ON_A_GPU else "gloo", timeout=timeout)
     dist.barrier()  # a worker that ends at once must not leave the others in the middle of connecting
-    return function(TorchWorld(timeout=timeout), *arguments)
+    result = function(TorchWorld(timeout=timeout), *arguments)
+    if ON_A_GPU:  # nccl may still be sending to a peer that waits for its turn
+        torch.cuda.synchronize()
+        dist.barrier()
+    return result
 
 
 def _call(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:

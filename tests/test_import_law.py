@@ -9,6 +9,8 @@ from pathlib import Path
 from tests.packages import ADD_ONS, CORE, ORDER, ORDER_OF_FOLDERS, REST
 
 PACKAGE = Path(__file__).parents[1] / "disttrain"
+A_USERS_PROGRAM = PACKAGE / "cli/selftest/programs.py"
+"""The doctor runs it. It uses the libraries as a user does, and imports nothing of ours."""
 KNOW_TORCH_DISTRIBUTED = (
     "worlds/",
     "routes/",
@@ -65,13 +67,13 @@ def imports(path):
 def test_only_worlds_launch_and_attach_import_torch_distributed():
     for path in PACKAGE.rglob("*.py"):
         place = path.relative_to(PACKAGE).as_posix()
-        if not place.startswith(KNOW_TORCH_DISTRIBUTED):
+        if not place.startswith(KNOW_TORCH_DISTRIBUTED) and path != A_USERS_PROGRAM:
             assert not [name for name in imports(path) if name.startswith("torch.distributed")], place
 
 
 def test_only_routes_import_inner_names_of_ddp_fsdp2_and_deepspeed():
     found = {path: [name for name in imports(path) if name.startswith(INNER_NAMES)] for path in PACKAGE.rglob("*.py")}
-    users = {path.relative_to(PACKAGE).parts[0] for path, names in found.items() if names}
+    users = {path.relative_to(PACKAGE).parts[0] for path, names in found.items() if names and path != A_USERS_PROGRAM}
     assert users == {"routes"}
 
 

@@ -5,6 +5,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import TracebackType
 
 from disttrain.core.log import logger
@@ -50,9 +51,13 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 def install_hint(extra: str) -> str:
     """Returns the command that installs an extra's packages into this Python, however disttrain itself was installed."""
-    from importlib.metadata import requires  # slow to import
+    from importlib.metadata import PackageNotFoundError, requires  # slow to import
 
-    parts = (requirement.partition(";") for requirement in requires("disttrain") or ())
+    try:
+        requirements = requires("disttrain") or ()
+    except PackageNotFoundError:
+        return shlex.join([sys.executable, "-m", "pip", "install", f"{Path(__file__).parents[2]}[{extra}]"])  # a bare clone
+    parts = (requirement.partition(";") for requirement in requirements)
     packages = [package.strip() for package, _, marker in parts if f'extra == "{extra}"' in marker]
     return shlex.join([sys.executable, "-m", "pip", "install", *packages])
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from disttrain.compression.exact import code, in_torch
 from disttrain.compression.exact.layout import BLOCK
+from tests.device import DEVICE, ON_A_GPU
 
 DTYPES = [torch.bfloat16, torch.float16, torch.float32, torch.float64, torch.float8_e4m3fn, torch.uint8, torch.int16, torch.bool]
 LENGTHS = st.integers(1, 70) | st.sampled_from([BLOCK - 1, BLOCK, BLOCK + 1]) | st.integers(1, 3 * BLOCK)
@@ -92,7 +93,9 @@ def damaged(message, data):
 
 
 def before_a_closed_page(message):
-    """Returns a copy. Whoever reads or writes the word after it ends the process."""
+    """Returns a copy. Whoever reads or writes the word after it ends the process. A real GPU has no such page."""
+    if ON_A_GPU:
+        return message.to(DEVICE, copy=True)
     size = -(-message.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     memory = torch.frombuffer(mmap.mmap(-1, size + mmap.PAGESIZE), dtype=torch.uint8)
     assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(memory.data_ptr() + size), ctypes.c_size_t(mmap.PAGESIZE), 0) == 0
@@ -105,14 +108,14 @@ def assert_notices_damage(backend, old, new, data):
     if len(message):
         message = before_a_closed_page(damaged(message, data))
         with coded_by(backend):
-            result, has_failed = decoded(old, message)
+            result, has_failed = decoded(old.view(torch.uint8).to(DEVICE).view(old.dtype), message)
         assert has_failed or are_equal(result, new)
 
 
 def assert_stays_in_a_stale_measurement(backend):
-    old, measured = a_step(2 * BLOCK, 2e-5)
+    old, measured = (each.to(DEVICE) for each in a_step(2 * BLOCK, 2e-5))
     table, size = code.measure(old, measured)
-    new = a_step(2 * BLOCK, 3e-4)[1]
+    new = a_step(2 * BLOCK, 3e-4)[1].to(DEVICE)
     blank = code.blank_message
     with coded_by(backend), patch.object(code, "blank_message", lambda *sizes: before_a_closed_page(blank(*sizes))):
         message = code.encode(old, new, table, int(size))

@@ -87,11 +87,10 @@ def test_the_usual_fake_gpu_keeps_an_installed_triton_away(check):
     assert not check.called
 
 
-def test_doctor_times_plain_torch_and_says_why_it_has_no_kernels(monkeypatch):
-    monkeypatch.setattr(coding, "TIMED_TILES", {"cuda": 1, "cpu": 1})
-    assert "ms in plain torch; no fused kernels: they need a GPU" in coding.check_coding(torch.device("cpu"))
+def test_doctor_checks_plain_torch_and_says_why_it_has_no_kernels():
+    assert "the CPU's bits; no fused kernels: they need a GPU" in coding.check_coding(torch.device("cpu"))
     with FakeCuda():
-        assert "ms in plain torch; no fused kernels: DISTTRAIN_TRITON=0" in coding.check_coding(CUDA)
+        assert "the CPU's bits; no fused kernels: DISTTRAIN_TRITON=0" in coding.check_coding(CUDA)
 
 
 def test_addresses_are_uploaded_once_for_each_stream_without_a_wait(gpu):

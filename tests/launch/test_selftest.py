@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from importlib import import_module
 
 import pytest
@@ -10,12 +9,11 @@ import torch
 
 import disttrain.cli.doctor
 from disttrain.cli import main
-from disttrain.cli.selftest import hosts, problem, running
+from disttrain.cli.selftest import problem, report
 from disttrain.cli.selftest.checks import CHECKS, Check
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import own_gpu
 from tests.fake_cuda import CUDA, FakeCuda
-from tests.fake_ddp import ddp_on_fake_gpus
 from tests.fake_machine import machine
 from tests.fake_nccl import gpus_with_nccl
 
@@ -74,48 +72,6 @@ def test_the_sharded_check_binds_its_gpu_and_notices_a_copy_of_the_model(launche
     assert connected == [CUDA]
 
 
-def as_hosts_on_fake_gpus(name):
-    hosts.WIDTH["cuda"] = hosts.ROWS["cuda"] = 32
-    hosts.LAYERS, hosts.STEPS, hosts.WARM_UP_STEPS, hosts.TIMED_STEPS = 2, 6, 3, 1
-    with gpus_with_nccl() as gpu, ddp_on_fake_gpus():
-        said = CHECKS[name].run(CUDA)
-    with_codes = {each.ranks for each in gpu.messages if any(tensor.startswith("torch.uint8") for tensor in each.tensors)}
-    return said, with_codes, os.environ["NCCL_HOSTID"]
-
-
-@pytest.mark.slow
-@pytest.mark.new_processes
-@pytest.mark.parametrize(("name", "processes", "times", "peers", "left_out"), [
-    ("groups", 4, 2, (0, 2), ""), ("delay", 4, 3, (0, 2), ""), ("hybrid", 4, 3, (0, 2), ""),
-    ("groups", 2, 2, None, "the exchange between groups"),
-    ("delay", 2, 3, (0, 1), "the delay in groups"),
-    ("hybrid", 2, 3, (0, 1), "sharding inside a host"),
-])  # fmt: skip
-def test_the_checks_of_hosts_send_codes_by_nccl_and_time_their_steps(launched, name, processes, times, peers, left_out):
-    (said, with_codes, host), *others = launched(processes, as_hosts_on_fake_gpus, name)
-    assert "on the CPU" in said
-    assert len(re.findall(r"\d ms", said)) == times
-    assert re.findall(r"without 4 GPUs, (.*) is left out", said) == [left_out] * bool(left_out)
-    assert peers is None or peers in with_codes
-    assert peers is None or others[peers[1] - 1][2] != host, "nccl takes the peer for another machine"
-
-
-@pytest.mark.parametrize(("gpus", "workers"), [(1, None), (2, 2), (3, 2), (4, 4), (8, 4)])
-def test_the_checks_of_hosts_take_the_workers_that_the_gpus_allow(monkeypatch, gpus, workers):
-    started = []
-
-    def run_workers(name, workers, device, folder):
-        started.append(workers)
-        (folder / "0.out").write_text("said")
-        return [0] * workers
-
-    monkeypatch.setattr(running, "num_gpus", lambda: gpus)
-    monkeypatch.setattr(running, "has_nccl", lambda: True)
-    monkeypatch.setattr(running, "_run_workers", run_workers)
-    result = running._result("hybrid", CHECKS["hybrid"], "cuda")
-    assert (started, result.text) == (([workers], "said") if workers else ([], "it needs 2 GPUs, and nccl"))
-
-
 def test_a_wrong_loss_fails():
     for loss in (1.2, float("nan")):
         with pytest.raises(problem.Mismatch, match=r"on the CPU 1\.0000"):
@@ -124,19 +80,22 @@ def test_a_wrong_loss_fails():
 
 @pytest.mark.timed  # each check has a time limit
 def test_all_checks_run_as_processes_on_the_cpu(capsys):
-    code = running.self_test(as_json=True, device="cpu")
-    report = json.loads(capsys.readouterr().out)
-    verdicts = {each["name"]: each["verdict"] for each in report["checks"]}
-    assert (code, verdicts) == (0, dict.fromkeys(CHECKS, "ok") | {"nccl": "left out"}), json.dumps(report, indent=1)
+    code = report.self_test(as_json=True, device="cpu")
+    told = json.loads(capsys.readouterr().out)
+    verdicts = {each["name"]: each["verdict"] for each in told["checks"]}
+    expected = dict.fromkeys(CHECKS, "ok") | {"nccl": "left out", "zero": "left out"}
+    assert (code, verdicts) == (0, expected), json.dumps(told, indent=1)
+
+
+BROKEN = {"crashing": Check(int), "absent": Check(str, packages=("no_such_package",))}
 
 
 @pytest.mark.slow
 def test_a_check_that_crashes_is_shown_in_the_block_and_the_others_go_on(capsys):
-    checks = {"unknown": Check(str), "absent": Check(str, packages=("no_such_package",))}
-    assert running.self_test(as_json=False, device="cpu", checks=checks) == 1
+    assert report.self_test(as_json=False, device="cpu", table=f"{__name__}:BROKEN") == 1
     _, block, verdict = capsys.readouterr().out.split("```")
-    assert all(each in block for each in (torch.__version__, "FAILED", "KeyError: 'unknown'", "it needs no_such_package"))
-    assert verdict.strip() == "failed: unknown"
+    assert all(each in block for each in (torch.__version__, "FAILED", "TypeError: int()", "it needs no_such_package"))
+    assert verdict.strip() == "failed: crashing"
 
 
 def test_a_gpu_whose_driver_is_too_old_is_none(monkeypatch, capsys):

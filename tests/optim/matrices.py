@@ -65,5 +65,5 @@ def matrices(draw, shapes=SHAPES):
 
 def deviation(one, other):
     """‖one − other‖ / ‖other‖; the plain distance if ``other`` is zero."""
-    one, other = one.detach().double(), other.detach().double()
+    one, other = one.detach().double().cpu(), other.detach().double().cpu()
     return float((one - other).norm()) / (float(other.norm()) or 1.0)

@@ -4,6 +4,7 @@ import torch
 from torch import nn
 
 from disttrain.worlds.shards import placed_like
+from tests.device import DEVICE
 
 
 class Odd(nn.Module):
@@ -22,7 +23,7 @@ class Odd(nn.Module):
 def mesh_of(*shape):
     from torch.distributed.device_mesh import init_device_mesh
 
-    return init_device_mesh("cpu", shape, mesh_dim_names=("a", "b")[: len(shape)])
+    return init_device_mesh(DEVICE.type, shape, mesh_dim_names=("a", "b")[: len(shape)])
 
 
 def give_gradients(model, step):

@@ -8,7 +8,8 @@ from hypothesis import assume, given, settings, strategies as st
 from torch import nn
 
 from disttrain.optim import COSMOS
-from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, of_rank, orthogonal, with_spectrum
+from tests.device import DEVICE
+from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, of_rank, orthogonal, power_law, with_spectrum
 from tests.reference.cosmos import ReferenceCosmos
 from tests.reference.cosmos_loop import CosmosLoop
 from tests.reference.newton_schulz import newton_schulz
@@ -21,7 +22,7 @@ class Run:
     """One matrix under COSMOS in fp64, from zero: ``step`` returns the update, ``state`` is the optimizer's."""
 
     def __init__(self, m, n, dtype=torch.float64, **overrides):
-        self.weight = nn.Parameter(torch.zeros(m, n, dtype=dtype))
+        self.weight = nn.Parameter(torch.zeros(m, n, dtype=dtype, device=DEVICE))
         hyper = {**PLAIN, **overrides}
         self.optimizer = COSMOS([self.weight], **{**hyper, "rank": min(hyper["rank"], m, n)})
         self.state = self.optimizer.state[self.weight]
@@ -29,7 +30,7 @@ class Run:
     def step(self, gradient):
         with torch.no_grad():
             self.weight.zero_()
-        self.weight.grad = gradient.to(self.weight.dtype).clone()
+        self.weight.grad = gradient.to(self.weight, copy=True)
         self.optimizer.step()
         return -self.weight.detach().clone()
 
@@ -72,16 +73,16 @@ def hypers(draw):
 @given(hypers(), SEEDS)
 def test_it_is_the_reference(case, seed):
     (m, n), hyper = case
-    weight = nn.Parameter(gaussian(m, n, seed=seed + 7))
-    optimizer, reference = COSMOS([weight], ns_dtype="float64", **hyper), ReferenceCosmos(weight.detach(), **hyper)
+    weight = nn.Parameter(gaussian(m, n, seed=seed + 7).to(DEVICE))
+    optimizer, reference = COSMOS([weight], ns_dtype="float64", **hyper), ReferenceCosmos(weight.detach().cpu(), **hyper)
     for gradient in stream(m, n, 5, seed):
         before = weight.detach().clone()
-        weight.grad = gradient
+        weight.grad = gradient.to(DEVICE)
         optimizer.step(), reference.step(gradient)
         kept = 1 - hyper["lr"] * hyper["weight_decay"]
         assert deviation(weight.detach() - kept * before, reference.update) < 1e-6
     assert deviation(weight.detach(), reference.weight) < 1e-7
-    state = optimizer.state[weight]
+    state = {name: torch.as_tensor(each).cpu() for name, each in optimizer.state[weight].items()}
     assert deviation(state["momentum"], reference.momentum) < 1e-12
     assert deviation(state["second"], reference.second) < 1e-10
     signs = (state["basis"] * reference.basis).sum(0).sign()
@@ -96,6 +97,17 @@ def test_in_single_precision_it_is_still_the_reference():
     for gradient in stream(24, 40, 6):
         reference.step(gradient)
         assert deviation(run.step(gradient), -reference.update) < 5e-4
+
+
+@pytest.mark.parametrize("shape", [(192, 576), (576, 192)])
+def test_with_its_defaults_it_is_near_the_reference_at_a_layers_size(shape):
+    """A GPU then iterates in 16 bits."""
+    run = Run(*shape, torch.float32, rank=64, ns_dtype="auto")
+    reference = ReferenceCosmos(torch.zeros(shape), lr=1.0, lr_ratio=1.0, weight_decay=0.0, rank=64)
+    for seed in range(3):
+        gradient = power_law(*shape, exponent=0.5, seed=seed)
+        reference.step(gradient)
+        assert deviation(run.step(gradient), -reference.update) < 0.05
 
 
 def test_the_loop_that_speed_is_compared_with_is_the_reference():

@@ -7,6 +7,7 @@ from torch import nn
 
 from disttrain.optim import AdamWConfig, Muon, MuonConfig, table
 from disttrain.optim.muon import newton_schulz
+from tests.device import DEVICE
 from tests.optim.matrices import SEEDS, conditioned, deviation, gaussian, orthogonal
 from tests.optim.small_modules import same_parameters, split, train, twins
 from tests.reference.muon import ReferenceMuon, scale as reference_scale
@@ -93,12 +94,12 @@ def test_the_table_of_a_single_optimizer_names_that():
 
 def stepped(gradients, start=None, **hyper):
     """The weight after each gradient; in fp64 throughout, unless said otherwise, and from zero unless ``start`` is given."""
-    weight = nn.Parameter((torch.zeros_like(gradients[0]) if start is None else start).clone())
+    weight = nn.Parameter((torch.zeros_like(gradients[0]) if start is None else start).to(DEVICE, copy=True))
     optimizer, weights = Muon([weight], **{"ns_dtype": "float64", **hyper}), []
     for gradient in gradients:
-        weight.grad = gradient.clone()
+        weight.grad = gradient.to(DEVICE, copy=True)
         optimizer.step()
-        weights.append(weight.detach().clone())
+        weights.append(weight.detach().to("cpu", copy=True))
     return weights
 
 

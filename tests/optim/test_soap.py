@@ -7,6 +7,7 @@ from torch import nn
 
 from disttrain.optim import SOAP
 from disttrain.optim.soap import eigenvectors, into, out_of, refresh_bases_
+from tests.device import DEVICE
 from tests.optim.matrices import SEEDS, deviation, gaussian, matrices, orthogonal
 from tests.reference.soap import ReferenceSOAP
 
@@ -15,13 +16,13 @@ few = settings(max_examples=20)
 
 def trained(gradients, start=None, **hyper):
     """The weight after each gradient, and the state after the last; from zero unless ``start`` is given."""
-    weight = nn.Parameter((torch.zeros_like(gradients[0]) if start is None else start).clone())
+    weight = nn.Parameter((torch.zeros_like(gradients[0]) if start is None else start).to(DEVICE, copy=True))
     optimizer, weights = SOAP([weight], **hyper), []
     for gradient in gradients:
-        weight.grad = gradient.clone()
+        weight.grad = gradient.to(DEVICE, copy=True)
         optimizer.step()
-        weights.append(weight.detach().clone())
-    return weights, optimizer.state[weight]
+        weights.append(weight.detach().to("cpu", copy=True))
+    return weights, {name: each.cpu() for name, each in optimizer.state[weight].items()}
 
 
 def stream(m, n, steps=6, seed=0):

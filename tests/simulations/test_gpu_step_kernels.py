@@ -34,7 +34,7 @@ def rows_in_bfloat16():
     return ScatteredRows([on_gpu(ENTRIES, dtype=torch.bfloat16)], on_gpu(4 * 128, dtype=torch.int32), 256)
 
 
-def test_a_launch_costs_all_its_passes_at_half_of_the_bandwidth():
+def test_a_launch_costs_the_time_of_its_entries_or_that_of_all_its_passes():
     def costs():
         fused.install(has_triton=True)
         rows = rows_in_bfloat16()
@@ -56,8 +56,17 @@ def test_a_launch_costs_all_its_passes_at_half_of_the_bandwidth():
         20 * ENTRIES + payload,
         8 * ENTRIES + 2 * payload,
     )
-    assert seconds == pytest.approx([COSTS.KERNEL_SECONDS + 2 * each / COSTS.MEMORY_BYTES_PER_SECOND for each in num_bytes])
-    assert min(host_seconds) == pytest.approx(30e-6)
+    kernels = [("encode", 2), ("decode", 2), ("copy", 2), ("encode", 4), ("decode", 4)]
+    computing = [ENTRIES * COSTS.FUSED_SECONDS[f"{name} gradients", itemsize] for name, itemsize in kernels]
+    moving = [each / COSTS.MEMORY_BYTES_PER_SECOND for each in num_bytes]
+    assert seconds == pytest.approx([COSTS.KERNEL_SECONDS + each for each in map(max, computing, moving)])
+    assert min(host_seconds) == pytest.approx(COSTS.FUSED_LAUNCH_SECONDS)
+
+
+def test_the_latest_measurement_of_a_card_like_the_modelled_one_counts(tmp_path):
+    rows = ["card,case,ms", "NVIDIA H100 80GB HBM3,launch,1", "NVIDIA H200,launch,2", "Tesla T4,launch,3", "Tesla T4,other,4"]
+    (tmp_path / "table.csv").write_text("\n".join(rows))
+    assert COSTS.measured_seconds(tmp_path / "table.csv") == {"launch": 0.002}
 
 
 @pytest.mark.parametrize(("only_reads", "num_races"), [(True, 0), (False, 1)])

@@ -34,10 +34,11 @@ def doctor(*, json: bool = False, gpu: bool = False) -> int:
 
     Args:
         json: Print one JSON object.
-        gpu: Instead, make short runs on this machine's GPU, and compare each with the CPU. This takes a few minutes.
+        gpu: Instead, make short runs on this machine's GPU, compare each with plain torch or the CPU, and time the
+            kernels. One GPU is enough. This takes a few minutes.
     """
     if gpu:
-        from disttrain.cli.selftest.running import self_test
+        from disttrain.cli.selftest.report import self_test
 
         return self_test(json)
     from disttrain.cli.doctor import doctor

@@ -19,6 +19,7 @@ from disttrain.compression.messages.shards import MOST_ENTRIES, ShardRange, plan
 from disttrain.core.formatting import readable_bytes
 from disttrain.routes.shard_exchange.exchange import compression_of_gradients
 from disttrain.strategies import DDPConfig, StrategyConfig
+from disttrain.strategies.auto.gpu_costs import FUSED_SECONDS
 from disttrain.strategies.auto.speedup import speedup_of_gradients
 from disttrain.strategies.compressed import QuantizedConfig
 from disttrain.strategies.every_step import DDPCastConfig, InGroupsConfig
@@ -46,6 +47,8 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
     weights = (bits_of_a_change(situation) * entries / 8 if has_a_copy else whole_bytes) * (num_hosts - 1) / num_hosts
     gradients = for_others * _row_bytes(compression_of_gradients(config).compressor, situation)
     coding = forecast(config.model_copy(update={"group_size": None}), situation).coding_seconds
+    if has_a_copy and situation.has_gpus and coding is not None:
+        coding += _seconds_for_weights(situation)
     a_pass = situation.compute_seconds / situation.passes
     if has_a_copy:
         sent = weights + gradients
@@ -54,6 +57,15 @@ def _forecast(config: InGroupsConfig, situation: ForecastInputs, frozen_bytes: i
         sent = situation.passes * (2 * weights + gradients)
         seconds = situation.passes * _seconds_of_a_pass(situation, weights, weights + gradients)
     return with_seconds(config, situation, seconds, sent, coding)
+
+
+def _seconds_for_weights(situation: ForecastInputs) -> float:
+    """A process looks at its shards in forward and in backward, encodes their change, and decodes those of the other hosts."""
+    num_hosts = len(situation.workers)
+    calls = {"measure": 2 * situation.passes, "encode": 1, "decode": num_hosts - 1}
+    itemsize = situation.gathered_dtype.itemsize
+    for_an_entry = sum(count * FUSED_SECONDS[f"{kernel} weights", itemsize] for kernel, count in calls.items())
+    return for_an_entry * situation.layout.numel / (num_hosts * situation.devices)
 
 
 def bits_of_a_change(situation: ForecastInputs) -> float:

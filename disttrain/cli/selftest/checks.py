@@ -1,11 +1,11 @@
-"""The checks of ``disttrain doctor --gpu``. Each trains on a device and on the CPU, and compares the results.
+"""The checks of ``disttrain doctor --gpu``. Each trains on a device, and compares the result with the CPU's or torch's.
 
 A check returns one line for the report, or raises. It may write into the working folder. If it has several workers, each worker's
 process calls the same function.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from disttrain.cli.selftest import hosts, problem
+from disttrain.cli.selftest import problem
 from disttrain.cli.selftest.coding import check_coding
+from disttrain.cli.selftest.layouts import by_a_call, under_the_command
 from disttrain.cli.selftest.problem import STEPS, Mismatch, connect, held_out_loss, make_step, network, same_loss
 from disttrain.cli.selftest.sharded import check_sharded
 from disttrain.driver.attachment import attach as attach_strategy
@@ -40,13 +41,19 @@ TOO_HIGH_A_SCALE = 2.0**26
 class Check(NamedTuple):
     run: Callable[[torch.device], str]
     workers: int = 1
+    hosts: int = 1
+    """The workers form so many imitated hosts. They share the GPUs if there are too few."""
+    command: tuple[str, ...] | None = None
+    """The settings of the ``disttrain attach`` that starts each worker, if one does."""
     packages: tuple[str, ...] = ()
-    needs_nccl: bool = False
-    """Whether the check needs nccl, and so a GPU for each worker. Otherwise workers may share a GPU."""
-    shards: bool = False
-    """Whether the check uses FSDP. On GPUs it then needs nccl, and has no more workers than there are GPUs."""
-    imitates_hosts: bool = False
-    """Whether the workers form hosts. On GPUs the check then needs nccl, and takes fewer workers if it must."""
+    needs_a_gpu: bool = False
+
+
+def of_the_command(method: str, layouts: Sequence[str], per_host: int) -> Check:
+    """Returns the check of an unedited program on two hosts. Under the method "plain", it runs without disttrain."""
+    command = None if method == "plain" else (f"{'optimizer' if method == 'cosmos' else 'strategy'}.name={method}",)
+    packages = ("deepspeed",) if any(each.startswith("zero") for each in layouts) else ()
+    return Check(partial(under_the_command, method, layouts), 2 * per_host, 2, command, packages)
 
 
 def _train_with_auto(device: torch.device, rank: int, scaler: torch.amp.GradScaler | None = None) -> tuple[float, dict[str, Any]]:
@@ -177,16 +184,19 @@ def every_strategy(backend: str, device: torch.device) -> str:
 
 
 CHECKS = {
+    "zero": of_the_command("quantized", ["zero2", "zero3"], per_host=1),
+    "command": of_the_command("quantized", ["ddp", "full"], per_host=1),
+    "hosts": of_the_command("quantized", ["ddp", "full", "hybrid"], per_host=2),
+    "cosmos": of_the_command("cosmos", ["ddp", "full"], per_host=1),
+    "compress": Check(check_coding),
+    "delay": Check(partial(by_a_call, "econtrol", ["ddp", "hybrid"], delay=1, delay_after=2), workers=2, hosts=2),
+    "strategies": Check(partial(every_strategy, "gloo"), workers=2),
+    "nccl": Check(partial(every_strategy, "nccl"), workers=2, needs_a_gpu=True),
+    "fsdp": Check(check_sharded, workers=2),
+    "trainer": Check(trainer, packages=("transformers", "accelerate")),
     "auto": Check(auto, workers=2),
     "float16": Check(float16, workers=2),
     "hub": Check(hub),
-    "trainer": Check(trainer, packages=("transformers", "accelerate")),
     "config": Check(config),
-    "compress": Check(check_coding),
-    "strategies": Check(partial(every_strategy, "gloo"), workers=2),
-    "nccl": Check(partial(every_strategy, "nccl"), workers=2, needs_nccl=True),
-    "fsdp": Check(check_sharded, workers=2, shards=True),
-    "groups": Check(hosts.check_groups, hosts.WORKERS, imitates_hosts=True),
-    "delay": Check(hosts.check_delay, hosts.WORKERS, imitates_hosts=True),
-    "hybrid": Check(hosts.check_hybrid, hosts.WORKERS, imitates_hosts=True),
 }
+"""The long ones come first, because several run at a time."""

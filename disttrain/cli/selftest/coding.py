@@ -1,6 +1,5 @@
-"""Checks that a device decodes gradients to the CPU's bits, and times their coding in plain torch and with Triton's kernels."""
+"""Checks that a device decodes gradients to the CPU's bits, in plain torch and with Triton's kernels."""
 
-import time
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
@@ -20,20 +19,16 @@ from disttrain.compression.row_column.row_blocks import SPACING
 from disttrain.compression.row_column.start_check import KernelMismatch, check_kernels
 
 TILE = Geometry.of_tiles(1, max(TILE_HEIGHTS), max(TILE_WIDTHS), bits=4)
-TIMED_TILES = {"cuda": 256, "cpu": 16}
-"""On a GPU, that is about one of DDP's buckets."""
-TURNS = 3
 
 
 def check_coding(device: torch.device) -> str:
     _check_decoding(in_torch, "in plain torch", device)
-    plain = f"a billion gradients in {TILE.bits} bits take {_time_of_a_billion(in_torch, device)} in plain torch"
     reason = on_gpu.why_unavailable() if device.type == "cuda" else "they need a GPU"
     reason = reason or _why_kernels_do_not_run(device)
     if reason:
-        return f"{plain}; no fused kernels: {reason}"
+        return f"plain torch decodes to the CPU's bits; no fused kernels: {reason}"
     _check_decoding(on_gpu, "with Triton's kernels", device)
-    return f"{plain}, and {_time_of_a_billion(on_gpu, device)} with Triton's kernels"
+    return "plain torch and Triton's kernels decode to the CPU's bits"
 
 
 def _why_kernels_do_not_run(device: torch.device) -> str | None:
@@ -60,19 +55,6 @@ def _check_decoding(backend: ModuleType, name: str, device: torch.device) -> Non
         payloads = backend.encode(g, geometry, Recurrence(), {}, {})
         if not torch.equal(_decoded(backend, payloads, geometry).cpu(), _decoded(in_torch, payloads.cpu(), geometry)):
             raise Mismatch(f"{name}, this device decodes to other bits than the CPU, so the workers' models would drift apart")
-
-
-def _time_of_a_billion(backend: ModuleType, device: torch.device) -> str:
-    """Returns the least time of a few turns of coding and decoding. Reading an entry waits for the GPU."""
-    geometry = TILE._replace(row_blocks=TIMED_TILES[device.type])
-    g = _gradients(geometry, device)
-    times = []
-    for _ in range(TURNS):
-        start = time.perf_counter()
-        payloads = backend.encode(g, geometry, Recurrence(), {}, {})
-        _decoded(backend, payloads, geometry)[0].item()
-        times.append(time.perf_counter() - start)
-    return f"{1e12 * min(times) / g.numel():,.0f} ms"
 
 
 def _gradients(geometry: Geometry, device: torch.device) -> Tensor:

@@ -28,7 +28,7 @@ class Mismatch(Exception):
 
 
 def connect(backend: str = "gloo") -> TorchWorld:
-    return start_world(RankInfo.from_environment(), backend, True, None, 120.0)
+    return start_world(RankInfo.from_environment(), backend, "cuda" if torch.cuda.is_available() else "cpu", None, 120.0)
 
 
 def network(device: torch.device) -> nn.Module:

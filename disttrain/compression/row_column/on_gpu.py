@@ -67,6 +67,8 @@ def why_unavailable() -> str | None:
 
 def summary_of(error: Exception) -> str:
     """Returns an error in one line. Those of Triton's compiler quote the source first, and end with the cause."""
+    while isinstance(error.__cause__, Exception):  # the compiler wraps an error once for each function around it
+        error = error.__cause__
     lines = str(error).strip().splitlines()
     return ": ".join([type(error).__name__, *lines[-1:]])
 

@@ -1,8 +1,23 @@
 """The costs from which a GPU's step is modelled, for hosts of H100s with NVLink and ordinary Ethernet.
 
-We have measured none of them on a GPU. Each has its source, or is called an assumption. The benchmark ``gpu_step`` loads this
-file by its path, so it must import nothing of the package.
+Those of the fused kernels come from the table of measurements, where it has them. Each other one has its source, or is called an
+assumption. The benchmark ``gpu_step`` loads this file by its path, so it must import nothing of the package.
 """
+
+import csv
+from pathlib import Path
+
+MEASUREMENTS = Path(__file__).with_name("gpu_measurements.csv")
+"""The benchmark ``on_a_gpu`` appends to it."""
+
+
+def measured_seconds(table: Path) -> dict[str, float]:
+    """Returns the latest time of each case. An H200 counts, because it is an H100 with faster memory."""
+    rows = csv.DictReader(table.read_text(encoding="utf-8").splitlines())
+    return {row["case"]: float(row["ms"]) / 1e3 for row in rows if "H100" in row["card"] or "H200" in row["card"]}
+
+
+_MEASURED = measured_seconds(MEASUREMENTS)
 
 # --- the host's thread -------------------------------------------------------------------------------------------------------
 
@@ -32,6 +47,26 @@ FLOPS = {"16 bits": 600e12, "tf32": 300e12, "float32": 50e12}
 """Products of matrices. An assumption: 60 to 75 % of the data sheet's."""
 PCIE_BYTES_PER_SECOND = {"pinned": 50e9, "pageable": 10e9}
 """Copies between a GPU and the host's memory. An assumption, for PCIe 5 with a nominal 64 GB/s."""
+
+# --- the fused kernels -------------------------------------------------------------------------------------------------------
+
+_BY_INSTRUCTIONS = {
+    "encode gradients": 3.7e-3,
+    "decode gradients": 3.8e-3,
+    "copy gradients": 0.0,
+    "measure weights": 4.8e-3,
+    "encode weights": 33e-3,
+    "decode weights": 24e-3,
+}
+"""The least seconds for a billion entries, by the number of machine instructions that Triton 3.9 makes for an H100."""
+FUSED_SECONDS = {
+    (kernel, itemsize): _MEASURED.get(f"{kernel} {dtype}", least) / 1e9
+    for kernel, least in _BY_INSTRUCTIONS.items()
+    for itemsize, dtype in {2: "bfloat16", 4: "float32"}.items()
+}
+"""A kernel's time for an entry of so many bytes. The gradients' decoder reads the payloads of two senders in it."""
+FUSED_LAUNCH_SECONDS = _MEASURED.get("launch", 30e-6)
+"""The host's time for a launch through Triton. Without a measurement, it is an assumption."""
 
 # --- the links ---------------------------------------------------------------------------------------------------------------
 

@@ -109,7 +109,7 @@ def new_parser() -> argparse.ArgumentParser:
     add(
         "--launch-order",
         action=argparse.BooleanOptionalAction,
-        help="NCCL_LAUNCH_ORDER_IMPLICIT; default: as the product sets it",
+        help="NCCL_LAUNCH_ORDER_IMPLICIT; default: as that variable says",
     )
     add("--steps", type=int, help="the steps to train, of which the last is reported")
     product = parser.add_mutually_exclusive_group()

@@ -32,5 +32,7 @@ def slowdown_of(card: Card) -> float:
 def scale_the_costs(card: Card) -> None:
     """Turns this process's costs of kernels from the H100's into the card's."""
     COSTS.MEMORY_BYTES_PER_SECOND *= card.memory_bytes_per_second / H100.memory_bytes_per_second
+    for kernel in COSTS.FUSED_SECONDS:  # their instructions limit them
+        COSTS.FUSED_SECONDS[kernel] *= H100.float32_flops / card.float32_flops
     for precision in COSTS.FLOPS:
         COSTS.FLOPS[precision] *= card.float32_flops / H100.float32_flops if precision == "float32" else 1 / slowdown_of(card)

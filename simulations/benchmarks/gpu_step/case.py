@@ -39,8 +39,8 @@ class Case:
         bucket_cap_mb: that of the script's DDP; None for torch's default.
         product_builds_ddp: whether the driver wraps the model in DDP, as it does for a config and for ``Run``.
         without_driver: whether the strategy only hooks into backward, as ``comm_hook`` and the command ``attach`` let it.
-        launch_order: whether nccl's kernels start in the order of their launches; None: if the product has set
-            ``NCCL_LAUNCH_ORDER_IMPLICIT``.
+        launch_order: whether nccl's kernels start in the order of their launches; None: if
+            ``NCCL_LAUNCH_ORDER_IMPLICIT`` is set, as the product of earlier commits does.
         steps: all steps of the training, of which the last is reported; None for the fewest that make it a steady one.
         kernels: whether the host has Triton, so that the product codes tiles with its fused kernels.
         card: the GPU, by its name in ``CARDS``.

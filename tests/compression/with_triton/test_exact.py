@@ -24,7 +24,7 @@ def test_the_kernels_pass_their_check(gpu, dtype, caplog):
 
 FAULTS = {
     "a wrong size": ("+ tl.sum(widths + length_bits) + 31)", "+ tl.sum(widths + length_bits) + 63)", "a measurement"),
-    "a lost bit": ("symbols - 1, widths)", "(symbols - 1) | 1, widths)", "a message"),
+    "a lost bit": ("symbols - changed, widths)", "(symbols - changed) | 1, widths)", "a message"),
     "a forgotten stride": ("_entries_at(rows + row * rows_stride,", "_entries_at(rows,", "a decoded vector"),
     "an unread checksum": ("_checksum(values, block) - expected", "0 * expected", "a checksum's verdict"),
 }
@@ -60,7 +60,7 @@ def test_the_rows_of_all_hosts_take_one_launch_and_no_wait(gpu):
     old, new = changes.a_step(BLOCK + 9, 2e-5)
     message = changes.message_for(old, new)
     rows, messages = old.repeat(8, 1).to(CUDA), message.repeat(8).to(CUDA)
-    gpu.waits.clear()
+    gpu.forget()
     with changes.coded_by(launches), patch.object(launches, "run", wraps=launches.run) as run:
         have_failed = code.decode_(rows, messages, [len(message)] * 8)
     assert (run.call_count, gpu.waits) == (1, [])

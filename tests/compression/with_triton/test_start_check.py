@@ -1,7 +1,5 @@
 """The check at a run's start passes the kernels, and catches faults that are planted in their source."""
 
-import re
-
 import pytest
 import torch
 
@@ -48,7 +46,6 @@ def plant(monkeypatch, tmp_path):
 @pytest.fixture
 def small_doctor(monkeypatch):
     monkeypatch.setattr(coding, "TILE", SMALL._replace(row_blocks=1))
-    monkeypatch.setattr(coding, "TIMED_TILES", {"cuda": 1})
 
 
 def test_the_kernels_pass_silently_and_leave_the_generator_alone(caplog):
@@ -69,8 +66,8 @@ def test_a_planted_fault_leaves_the_run_in_plain_torch(plant, caplog, name):
     assert not on_gpu.supports_rows(SMALL, torch.empty(1, device=CUDA))
 
 
-def test_doctor_checks_all_bits_and_dtypes_and_times_both_coders(small_doctor):
-    assert re.search(r"\d ms in plain torch, and [\d,]+ ms with Triton's kernels$", coding.check_coding(CUDA))
+def test_doctor_checks_all_bits_and_dtypes(small_doctor):
+    assert coding.check_coding(CUDA) == "plain torch and Triton's kernels decode to the CPU's bits"
 
 
 def test_doctor_fails_for_wrong_kernels_but_not_for_a_triton_that_does_not_run(small_doctor, plant):

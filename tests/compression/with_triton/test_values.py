@@ -14,6 +14,7 @@ from disttrain.core.parameters import lay_out
 from disttrain.strategies import strategies
 from tests.compression.drive import step
 from tests.compression.vectors import gaussian
+from tests.device import ON_A_GPU
 from tests.fake_cuda import CudaTensor
 
 pytestmark = pytest.mark.usefixtures("gpu")
@@ -177,7 +178,7 @@ def test_sixteen_bits_are_rounded_as_by_torch(dtype):
 def test_offsets_beyond_32_bits_reach_their_rows(gpu):
     geometry = Geometry.of_tiles(1, 8, 256, 4)
     untouched = mmap.mmap(-1, 2**32)  # only the pages that are used take memory
-    large = CudaTensor(torch.frombuffer(untouched, dtype=torch.float32), gpu)
+    large = torch.empty(2**30, device="cuda") if ON_A_GPU else CudaTensor(torch.frombuffer(untouched, dtype=torch.float32), gpu)
     g = vectors(geometry, 3)
     far_apart = large.as_strided(g.shape, (2**29 - 1024, 1)).copy_(g)
     assert_coded_as_by_torch(encoded(on_gpu, far_apart, geometry), g, geometry)

@@ -19,6 +19,7 @@ from disttrain.optim import COSMOSConfig, MuonConfig, SGDConfig, SOAPConfig, ins
 from disttrain.optim.matrix_pieces import HostBlock
 from disttrain.worlds import drift
 from disttrain.worlds.shards import placed_like
+from tests.device import DEVICE
 from tests.optim.sharded_modules import mesh_of
 from tests.programs.unedited.attached import under_attach
 from tests.programs.unedited.other_optimizers import BETA, DECAY, LR, RULES, other_optimizer
@@ -40,18 +41,18 @@ def step_on_drawn_gradients(model, optimizer, seed):
     generator = torch.Generator().manual_seed(seed)
     drawn = [torch.randn(each.shape, generator=generator, dtype=each.dtype) for each in model.parameters()]
     for parameter, gradient in zip(model.parameters(), drawn, strict=True):
-        parameter.grad = placed_like(gradient.clone(), parameter)
+        parameter.grad = placed_like(gradient.to(parameter.device, copy=True), parameter)
     optimizer.step()
     return dict(zip(dict(network().named_parameters()), drawn, strict=False))
 
 
 def weights_of(model):
-    return [gathered(each.detach()).clone() for each in model.parameters()]
+    return [gathered(each.detach()).to("cpu", copy=True) for each in model.parameters()]
 
 
 def in_a_layout(world, rule, layout, hosts):
     config, reference = RULES[rule]
-    model, plain = network(), network()
+    model, plain = network().to(DEVICE), network()
     if layout == "ddp":
         model = DistributedDataParallel(model)
     else:
@@ -80,7 +81,7 @@ def in_a_layout(world, rule, layout, hosts):
     states = [
         [gathered(each.state[parameter]["exp_avg_sq"]) for parameter in each.state] for each in (optimizer, plain_optimizer)
     ]
-    torch.testing.assert_close(*states)
+    torch.testing.assert_close(*states, check_device=False)
 
 
 @pytest.mark.parametrize(

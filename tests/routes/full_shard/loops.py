@@ -23,6 +23,7 @@ from disttrain.routes.choice import route_for
 from disttrain.routes.fsdp2.inner import default_all_gather, fsdp_groups_of
 from disttrain.routes.full_shard.all_gather import gathered_weights_of
 from disttrain.routes.shard_exchange import hosts
+from tests.device import DEVICE
 from tests.integrations.fixed_sites import weights_of
 from tests.optim.sharded_modules import mesh_of
 
@@ -157,7 +158,7 @@ class Loop:
         return self.undo.__exit__(*error)
 
     def loss(self, seed, **options):
-        inputs = torch.randn(8, INPUTS, generator=torch.Generator().manual_seed(100 * seed + dist.get_rank()))
+        inputs = torch.randn(8, INPUTS, generator=torch.Generator().manual_seed(100 * seed + dist.get_rank())).to(DEVICE)
         outputs = self.model(inputs, recomputes=self.habits.recomputes if torch.is_grad_enabled() else None, **options)
         return (outputs.float() - inputs[:, :3].sum(1, keepdim=True).sin()).square().mean()
 
@@ -211,7 +212,7 @@ class Loop:
 
     def weights(self):
         reshard(self.model)
-        return weights_of(self.model).float()
+        return weights_of(self.model).float().cpu()
 
     def copies(self):
         """The rows of this process's part of its host's copy."""
@@ -240,4 +241,4 @@ class Loop:
             part.unshard()
         whole = torch.cat([each.detach().flatten().float() for each in self.model.parameters()])
         reshard(self.model)
-        return whole
+        return whole.cpu()

@@ -4,6 +4,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, Phase, example, given, settings, strategies as st
 
+from tests.device import ON_A_GPU
 from tests.routes.full_shard.loops import EXACT, Habits, Loop, on_hosts_of, small_messages
 
 STEPS = 4
@@ -54,7 +55,10 @@ def three_ways(world, per_host, habits, door, compressing):
     return ends
 
 
-@settings(max_examples=40, suppress_health_check=list(HealthCheck), phases=[Phase.explicit, Phase.generate])
+PHASES = [Phase.explicit] if ON_A_GPU else [Phase.explicit, Phase.generate]  # there, each example needs new processes
+
+
+@settings(max_examples=40, suppress_health_check=list(HealthCheck), phases=PHASES)
 @given(cluster=clusters, habits=habits.filter(torch_can), door=st.sampled_from(["command", "attach"]), way=st.integers(0, 5))
 @example((2, 2), Habits(49, "flat", "no all-reduce", "an expert", "in 16 bits", "one process", "inference"), "command", 0)
 @example((3, 1), Habits(49, "flat", "not last", "a block", "some", "load", "no_grad", divide_factor=3.0), "attach", 2)

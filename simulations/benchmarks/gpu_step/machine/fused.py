@@ -1,5 +1,7 @@
 """Stands in for Triton: turns each launch of the product's fused kernels into an entry of the trace.
 
+A kernel takes the time that `gpu_costs.py` has for its entries, or that of its bytes if that is longer.
+
 The kernels' check at the start is left out, because tensors have no values here. Rows of padding count like other rows, and the
 sanitizer takes a kernel to touch all of a tensor of which it touches some rows.
 """
@@ -16,12 +18,6 @@ from simulations.benchmarks.gpu_step.machine.kernels import Cost, launch_kernel
 from simulations.benchmarks.gpu_step.machine.recorder import RECORDER
 from simulations.benchmarks.gpu_step.machine.tensors import with_data
 
-HOST_SECONDS = 30e-6
-"""The host's time for a launch through Triton. An assumption."""
-BANDWIDTH_SHARE = 0.5
-"""The share of the memory's bandwidth that the kernels reach. An assumption."""
-BANDWIDTH_SHARE_FOR_WEIGHTS = 0.2
-"""The same for the lossless code, whose sums and scans take more instructions for each byte. An assumption."""
 WRITTEN_FOR_WEIGHTS = ("sizes", "message", "rows", "errors")
 WRITTEN = {"encode": ("payloads", "new_error", "new_estimate"), "decode": ("out",), "copy": ("target",)}
 READ_TWICE = ("g", "table", "error", "estimate")
@@ -63,7 +59,18 @@ def _run(launch: Any) -> None:
         elif isinstance(argument, Tensor):
             accessed.append(argument)
             num_bytes += _passes(launch, name) * argument.nbytes
-    _launch(launch.kernel, num_bytes, BANDWIDTH_SHARE, read, written)
+    _launch(launch.kernel, num_bytes, _computing_seconds(launch), read, written)
+
+
+def _computing_seconds(launch: Any) -> float:
+    from disttrain.compression.row_column.launches import BLOCK_ROWS
+
+    arguments = launch.arguments
+    rows = arguments["height"] if launch.kernel == "encode" else BLOCK_ROWS
+    itemsize = getattr(torch, arguments.get("DTYPE") or arguments["SOURCE_DTYPE"]).itemsize
+    pairs_of_senders = arguments.get("num_senders", 2) / 2
+    entries = launch.num_programs * rows * arguments["WIDTH"]
+    return entries * pairs_of_senders * COSTS.FUSED_SECONDS[f"{launch.kernel} gradients", itemsize]
 
 
 def _run_for_weights(kernel: str, num_programs: int, form: Any, **arguments: Any) -> None:
@@ -71,14 +78,17 @@ def _run_for_weights(kernel: str, num_programs: int, form: Any, **arguments: Any
     tensors = {name: each for name, each in arguments.items() if isinstance(each, Tensor)}
     written = [each for name, each in tensors.items() if name in WRITTEN_FOR_WEIGHTS]
     num_bytes = sum(each.nbytes for each in tensors.values())
+    entries = arguments["entries"]
     if "rows" in tensors:
+        entries *= len(tensors["rows"]) - 1
         num_bytes += tensors["rows"].nbytes - 2 * tensors["rows"][0].nbytes
-    _launch(f"{kernel} of weights", num_bytes, BANDWIDTH_SHARE_FOR_WEIGHTS, list(tensors.values()), written)
+    computing = entries * COSTS.FUSED_SECONDS[f"{kernel} weights", max(2, form.bits // 8)]
+    _launch(f"{kernel} of weights", num_bytes, computing, list(tensors.values()), written)
 
 
-def _launch(kernel: str, num_bytes: int, share: float, read: list[Tensor], written: list[Tensor]) -> None:
-    seconds = COSTS.KERNEL_SECONDS + num_bytes / (share * COSTS.MEMORY_BYTES_PER_SECOND)
-    RECORDER.work(HOST_SECONDS - COSTS.LAUNCH_SECONDS)  # the recorder adds CUDA's own part
+def _launch(kernel: str, num_bytes: int, computing_seconds: float, read: list[Tensor], written: list[Tensor]) -> None:
+    seconds = COSTS.KERNEL_SECONDS + max(computing_seconds, num_bytes / COSTS.MEMORY_BYTES_PER_SECOND)
+    RECORDER.work(COSTS.FUSED_LAUNCH_SECONDS - COSTS.LAUNCH_SECONDS)  # the recorder adds CUDA's own part
     with torch.cuda.device(written[0].device):
         launch_kernel(f"triton {kernel}", Cost(1, num_bytes, seconds), read, written)
     for tensor in written:

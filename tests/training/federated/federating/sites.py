@@ -94,6 +94,7 @@ def in_a_folder(tmp_path, monkeypatch):
 
 def _in(folder, program, faults):
     os.chdir(folder)
+    torch.backends.cudnn.allow_tf32 = False  # a GPU would round convolutions otherwise for each size of batch
     for fault in faults:
         fault()
     program()

@@ -11,12 +11,14 @@ from torch import nn
 
 from disttrain.recording.report.page import site_table
 from disttrain.recording.report.reading import read_run
+from tests.device import DEVICE
 from tests.training.federated.consortium.algorithms import BUILT_IN, SETTINGS
 from tests.training.federated.consortium.study import COMPRESSED, CRASHED, NAMES, answering, command, crash_at, ended, finish
 from tests.training.federated.federating.sites import Net, loss_with_a_metric, per_token, train
 from tests.waiting import wait_until
 
 slow = pytest.mark.slow
+FP32 = "training.precision=fp32"
 ADAMW = "federated.optimizer={name: adamw, lr: 0.01}"
 
 
@@ -77,10 +79,11 @@ WITHOUT_BATCH_EFFECTS = partial(Net, has_norm=False, dropout=0.0)
 )
 def test_a_site_of_two_processes_equals_a_site_of_one(sites, name, sharding):
     """One process has a sample less than the other, and some passes have none that counts."""
-    owner = sites.own(f"federated.algorithm.name={name}", "federated.batch_size=5", "federated.personal=[head.bias]")
+    owner = sites.own(f"federated.algorithm.name={name}", "federated.batch_size=5", "federated.personal=[head.bias]", FP32)
     code = {"net": WITHOUT_BATCH_EFFECTS, "loss": per_token}
-    both = several(sites, "east", f"training.sharding={sharding}", "federated.micro_batch_size=1", **code)
-    said, *_ = finish(*both, owner, *(sites.site(site, **code) for site in NAMES[1:]))
+    own = f"training.sharding={sharding}", "federated.micro_batch_size=1", f"launch.device={DEVICE.type}", FP32
+    both = several(sites, "east", *own, **code)
+    said, *_ = finish(*both, owner, *(sites.site(site, FP32, **code) for site in NAMES[1:]))
     assert f"2 processes under {'DDP' if sharding == 'none' else 'FSDP'}" in said
     sites.simulate(**code)
     for rank in range(2):

@@ -1,0 +1,1 @@
+"""Measures on one real GPU. Begin with `__main__.py`."""
