@@ -84,9 +84,9 @@ test-recipe-floors:
 		hypothesis deepspeed==$(OLDEST_DEEPSPEED) transformers==4.52.3 accelerate==1.4.0 trl==0.18.0 'pyarrow<21'
 	$(RECIPE_BIN)/pytest --numprocesses 2 $$(grep -v '^#' tests/at_recipe_floors.txt)
 
-# A head of Ray asks the clouds' metadata addresses. tests/offline_ray/ takes that call out, and only the loopback exists here.
+# A head of Ray asks the clouds' metadata addresses. ray_startup/ takes that call out, and only the loopback exists here.
 test-ray: .venv/ready-dev .venv-deepspeed/$(DEEPSPEED)/ready
-	PYTHONPATH=$(CURDIR)/tests/offline_ray/startup:$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) unshare --map-root-user --net \
+	PYTHONPATH=$(CURDIR)/disttrain/worlds/process/ray_startup:$(CURDIR)/.venv-deepspeed/$(DEEPSPEED) unshare --map-root-user --net \
 		sh -c 'ip link set lo up && $(BIN)/pytest -m ray tests/$(AREA); status=$$?; test $$status = 5 || exit $$status'
 
 # Also the properties, with all their examples. A file stays in one process, so the pages' fixed ports never meet.

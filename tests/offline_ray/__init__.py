@@ -1,7 +1,7 @@
 """Keeps the tests that start Ray off the network. They have the marker ``ray``, and run only under `make test-ray`.
 
 That gives pytest a network namespace with only the loopback, and takes out the call by which a head asks the clouds' metadata
-addresses: see `startup/sitecustomize.py`. Anywhere else they are skipped, and a test without the marker cannot start a head.
+addresses: see our `ray_startup/`. Anywhere else they are skipped, and a test without the marker cannot start a head.
 """
 
 import os
@@ -9,11 +9,11 @@ import socket
 import subprocess
 import sys
 from functools import cache
-from pathlib import Path
 
 import pytest
 
-STARTUP = Path(__file__).with_name("startup")
+from disttrain.worlds.process.ray_cluster import STARTUP
+
 HEADS_PORT = "RAY_GCS_SERVER_PORT"
 """Ray reads this variable as a number before it starts any process of a head."""
 NO_PORT = "a test that starts Ray needs the marker ray"
@@ -39,7 +39,7 @@ def metadata_requests(environment):
 
 @cache
 def is_safe():
-    has_the_startup = str(STARTUP) in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    has_the_startup = STARTUP in os.environ.get("PYTHONPATH", "").split(os.pathsep)
     return has_the_startup and has_only_the_loopback() and metadata_requests(os.environ) == 0
 
 

@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from unittest.mock import patch
 
 import psutil
 import pytest
 
+from disttrain.worlds.process import ray_cluster
 from tests.offline_ray import HEADS_PORT, NO_PORT, is_safe, metadata_requests
 
 
@@ -18,6 +20,21 @@ def test_the_environment_lets_a_head_start_only_where_that_is_safe():
 def test_the_count_sees_the_requests_that_the_startup_takes_out():
     assert metadata_requests(os.environ | {"PYTHONPATH": ""}) > 0
     assert metadata_requests(os.environ) == 0
+
+
+def test_our_own_head_would_ask_no_address_and_keeps_the_users_sitecustomize(monkeypatch, tmp_path):
+    """No head starts here: the environment that it would get is tried on a program that sends nothing."""
+    ray = pytest.importorskip("ray")
+    (tmp_path / "sitecustomize.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
+    environments = []
+    monkeypatch.setattr(ray, "init", lambda **_: environments.append(dict(os.environ)))
+    monkeypatch.setattr(ray, "cluster_resources", dict)
+    with patch.dict(os.environ, PYTHONPATH=str(tmp_path)):
+        with ray_cluster.joined(None, "--address", timeout=1):
+            pass
+        assert os.environ["PYTHONPATH"] == str(tmp_path)
+    assert metadata_requests(environments[0]) == 0
+    assert (tmp_path / "ran").exists()
 
 
 @pytest.mark.ray

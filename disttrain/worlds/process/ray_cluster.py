@@ -21,6 +21,8 @@ from typing import Any
 from disttrain.core.errors import UserError, install_hint
 from disttrain.worlds.process.start import available_cores
 
+STARTUP = os.path.join(os.path.dirname(__file__), "ray_startup")
+
 CONNECT_SECONDS = 5.0
 FETCH_SECONDS = 60.0
 CLEANUP_SECONDS = 60.0
@@ -88,6 +90,7 @@ def joined(
         place = f"the Ray cluster at {address}"
         if address is None:
             place = "this machine"
+            resources.enter_context(_asking_no_cloud())
             settings |= {"address": "local", "num_cpus": cpus or available_cores(), "include_dashboard": False}
             settings["_temp_dir"] = resources.enter_context(_watched_folder())
             settings["_system_config"] = {"worker_niceness": 0}  # by default, Ray's workers yield to everything else
@@ -97,6 +100,19 @@ def joined(
         with _undisturbed():
             ray.init(**settings, logging_level="ERROR", configure_logging=False)
         yield _cluster(place)
+
+
+@contextlib.contextmanager
+def _asking_no_cloud() -> Iterator[None]:
+    """Context in which a new head of Ray sends no requests to the clouds' metadata addresses."""
+    before = os.environ.get("PYTHONPATH")
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [STARTUP, before]))
+    try:
+        yield
+    finally:
+        del os.environ["PYTHONPATH"]
+        if before is not None:
+            os.environ["PYTHONPATH"] = before
 
 
 def result_of(call: Any) -> Any:

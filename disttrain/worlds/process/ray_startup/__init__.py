@@ -1,0 +1,1 @@
+"""The folder that a Ray head of our own gets on its search path."""
