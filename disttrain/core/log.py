@@ -1,6 +1,8 @@
 """All output: messages go through the logger named ``disttrain``, and the results of commands through :func:`write_line`.
 
-Messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings.
+Messages are shown on stderr without any set-up. ``logging.getLogger("disttrain").setLevel("WARNING")`` keeps only warnings,
+and a run's closing lines. Nothing else that a program does to ``logging`` hides or changes them. Its handlers get them too,
+except those that write to the console.
 
 In a run with a folder, each message appears once on the screen and once in the log files. If stderr is the screen,
 :func:`copy_messages_to` copies messages to the log file. If a launcher has redirected stderr to a log file,
@@ -18,6 +20,8 @@ from pathlib import Path
 from typing import TextIO
 from weakref import WeakMethod
 
+from disttrain.core.wrapping import replaced
+
 STDOUT = 1
 STDERR = 2
 ERASE_LINE = "\r\x1b[2K"
@@ -29,11 +33,10 @@ def _format_line(record: logging.LogRecord, handler: logging.Handler) -> str:
 
 
 class _Console(logging.Handler):
-    """Prints to the current ``sys.stderr``, unless the program's own logging shows the message on the console already."""
+    """Prints to the current ``sys.stderr``."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not _is_shown(record, sys.stderr, sys.stdout):
-            print(_format_line(record, self), file=sys.stderr, flush=True)
+        print(_format_line(record, self), file=sys.stderr, flush=True)
 
 
 class _LogAndScreen(logging.Handler):
@@ -47,8 +50,7 @@ class _LogAndScreen(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         line = _format_line(record, self)
         print(line, file=self._log, flush=True)
-        is_wanted = self._with_warnings or record.levelno != logging.WARNING
-        if is_wanted and not _is_shown(record, sys.stdout):
+        if self._with_warnings or record.levelno != logging.WARNING:
             show(line, sys.stdout)
 
 
@@ -77,13 +79,22 @@ class WithoutRepeats(logging.Filter):
         return is_new
 
 
-def _is_shown(record: logging.LogRecord, *streams: TextIO) -> bool:
-    """Whether the program's own logging writes the message to one of these streams."""
-    if not logger.propagate:
-        return False
-    targets = [_unwrapped(stream) for stream in streams]
-    handlers = [handler for handler in logging.root.handlers if record.levelno >= handler.level]
-    return any(_unwrapped(getattr(handler, "stream", None)) in targets for handler in handlers)
+class _OwnLogger(logging.Logger):
+    """Heeds only its own level and filters. ``dictConfig`` and ``logging.disable`` would switch a plain logger off."""
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        return level >= self.level
+
+    def handle(self, record: logging.LogRecord) -> None:
+        if self.filter(record):
+            programs = [each for each in logging.root.handlers if not _writes_to_the_console(each)] if self.propagate else []
+            for handler in (*self.handlers, *programs):
+                if record.levelno >= handler.level:
+                    handler.handle(record)
+
+
+def _writes_to_the_console(handler: logging.Handler) -> bool:
+    return _unwrapped(getattr(handler, "stream", None)) in (_unwrapped(sys.stderr), _unwrapped(sys.stdout))
 
 
 def _unwrapped(stream: object) -> object:
@@ -92,12 +103,18 @@ def _unwrapped(stream: object) -> object:
 
 
 logger = logging.getLogger("disttrain")
+logger.__class__ = _OwnLogger  # a program may have asked for this logger already
 _console = _Console()
 _callback_handler = _CallbackHandler()
 logger.addHandler(_console)
 logger.addHandler(_callback_handler)
 if logger.level == logging.NOTSET:
     logger.setLevel(logging.INFO)
+
+
+def at_any_level() -> AbstractContextManager[object]:
+    """Context for a run's closing lines. Some programs raise the level of every logger that they find."""
+    return replaced(logger, "level", logging.INFO)
 
 
 def write_line(text: str, stream: TextIO | None = None) -> None:

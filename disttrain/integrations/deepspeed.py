@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from torch import nn
 
-from disttrain.core.log import logger
+from disttrain.core.log import at_any_level, logger
 from disttrain.core.wrapping import wrap
 from disttrain.integrations.handle import Handle, NotStarted
 from disttrain.integrations.request import Request
@@ -82,7 +82,8 @@ class ZeroHandle(Handle):
         if self._is_running:
             self._is_running = False
             self._close_the_routes()
-            self._log(account.closing_lines())
+            with at_any_level():
+                self._log(account.closing_lines())
         return self._module
 
     def _started(self) -> NoReturn:

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from disttrain.core.log import logger
+from disttrain.core.log import at_any_level, logger
 from disttrain.core.summary import network_lines, result_lines
 from disttrain.driver.accounts import Account
 from disttrain.driver.attachment import Attachment
@@ -65,8 +65,9 @@ class Training:
         self._summary = self.summary()
         if self.has_others and logs_for_host(self.world):
             lines = result_lines(self._summary) + network_lines(self._summary)
-            for line in [*lines, *self.membership.closing_lines(self.step)]:
-                logger.info("%s", line)
+            with at_any_level():
+                for line in [*lines, *self.membership.closing_lines(self.step)]:
+                    logger.info("%s", line)
 
     def summary(self) -> dict[str, Any]:
         if self._summary is not None:

@@ -128,7 +128,8 @@ def test_a_command_without_a_trainer_is_told_so_and_every_command_keeps_its_code
     code, output, errors = ended(capfd, "echo", "--version", "a=b")
     assert (code, output) == (0, "--version a=b\n")
     assert "warning: the command has ended" in errors
-    assert "nothing had a strategy" in errors
+    assert "it has trained neither" in errors
+    assert "Jobs that it has submitted report in their own logs" in errors
     for program, expected in (("exit 7", 7), ("kill -9 $$", 137)):
         code, _, errors = ended(capfd, "sh", "-c", program)
         assert (code, "nothing had" in errors) == (expected, False)

@@ -16,8 +16,8 @@ from disttrain.worlds.process.shutdown import DONE
 EXAMPLE = "disttrain attach strategy.name=quantized torchrun --nproc-per-node 2 train.py"
 NOTHING_TRAINED = (
     "the command has ended, and on this host it has trained neither by a Trainer of transformers, TRL or Lightning, nor a model "
-    "in torch's DDP or FSDP2 or in DeepSpeed, so nothing had a strategy. If it had steps left to make, start it on several "
-    "processes. A script that sets PYTHONPATH must keep its earlier value"
+    "in torch's DDP or FSDP2 or in DeepSpeed. Jobs that it has submitted report in their own logs. If it was to train here, "
+    "start it on several processes. A script that sets PYTHONPATH must keep its earlier value"
 )
 
 

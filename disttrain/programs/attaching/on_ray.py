@@ -14,7 +14,7 @@ from typing import Any
 
 import disttrain
 from disttrain.core.errors import UserError
-from disttrain.core.log import logger
+from disttrain.core.log import at_any_level, logger
 from disttrain.programs.attaching.instructions import Instructions
 from disttrain.programs.attaching.startup import sitecustomize
 
@@ -103,8 +103,9 @@ class OnRay:
             ]
             _internal_kv_del(job, del_by_prefix=True, namespace=NAMESPACE)
         original(*args, **kwargs)
-        for line in b"\n".join(texts).decode().splitlines():
-            logger.info("%s", line)
+        with at_any_level():
+            for line in b"\n".join(texts).decode().splitlines():
+                logger.info("%s", line)
         if texts:
             self._instructions.leave_a_receipt()
 

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from disttrain.core.errors import UserError, ending_with_the_message
 from disttrain.core.following_defaults import notices_of
-from disttrain.core.log import logger
+from disttrain.core.log import at_any_level, logger
 from disttrain.core.wrapping import replaced
 from disttrain.driver.stepping import attached_optimizers
 from disttrain.optim import OptimizerConfig
@@ -312,6 +312,10 @@ class Averaging(Guest):
         self._closing_process = None
         if self._leave_lines is not None and self._account.has_exchanged:
             return
+        with at_any_level():
+            self._tell_the_result()
+
+    def _tell_the_result(self) -> None:
         lines = self._account.closing_lines()
         for line in lines:
             _tell(line)

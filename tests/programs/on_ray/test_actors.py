@@ -65,7 +65,7 @@ def bits_under_torchrun(library):
 
 def closing_lines_of(output):
     assert output.count("between hosts") == 1, output
-    assert "nothing had a strategy" not in output
+    assert "it has trained neither" not in output
     assert "without disttrain" not in output
     lines = output[output.rindex("disttrain: in Ray's actor Learner:") :]
     assert re.search(r"between hosts .* less", lines), output
@@ -114,7 +114,7 @@ def test_the_command_before_ray_start_reaches_a_plain_drivers_actors():
         program = DRIVE + "print('bits:', drive('fsdp2', 'aabb', own_path=False))"
         output = output_of(start(sys.executable, "-c", program, RAY_ADDRESS=HEAD))
     assert said.count("get the strategy until `ray stop`") == 2
-    assert "nothing had a strategy" not in said
+    assert "it has trained neither" not in said
     assert bits_in(output) == pytest.approx(bits_under_torchrun("fsdp2"), rel=0.03)
 
 
@@ -123,6 +123,6 @@ def test_a_driver_that_starts_ray_has_one_host():
     alone = output_of(start(*ATTACH, sys.executable, "-c", program))
     assert "one host" in alone
     assert "ray stop" not in alone
-    assert "nothing had a strategy" not in alone
+    assert "it has trained neither" not in alone
     compressed = output_of(start(*ATTACH, "strategy.group_size=1", sys.executable, "-c", program))
     assert re.search(r"in Ray's actor Learner:\n.*trained.*\n.*sent per worker .* less", compressed), compressed
