@@ -50,6 +50,8 @@ OWN_SECTIONS = ("model", "data", "partition", "objective")
 """The sections whose place a script's own code takes."""
 UNSTAMPED = {"imports", "federated", "checkpoint", "recording", "run", "launch"}
 """The sections by which a stored config from before 0.2.0 is recognised. It has no stamp. Users' files rarely have all six."""
+LARGEST_FILE = 1_000_000
+"""A larger file is refused before it is parsed, which would take seconds for each MB."""
 
 
 def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
@@ -57,7 +59,11 @@ def read_file(path: str | os.PathLike[str], section: str = "") -> Settings:
     file = Origin(os.fspath(path))
     settings = Settings(origins={(): file})
     try:
-        content = Path(path).read_bytes()
+        with open(path, "rb") as opened:
+            content = opened.read(LARGEST_FILE + 1)
+        if len(content) > LARGEST_FILE:
+            settings.add_problem((), f"has more than {LARGEST_FILE / 1e6:g} MB, which no config has: name data by data.paths")
+            return settings
         text = content.decode(json.detect_encoding(content))  # UTF-8, UTF-16 or UTF-32, for any text
     except OSError as error:
         settings.add_problem((), f"cannot be read: {(error.strerror or str(error)).lower()}")

@@ -162,3 +162,10 @@ def test_a_component_inside_a_component_is_swapped_alone():
 
 def test_only_components_are_swapped():
     assert override({"run": {"name": "a", "directory": "b"}}, "run.name=c").tree == {"run": {"name": "c", "directory": "b"}}
+
+
+def test_a_file_that_is_too_large_for_a_config_is_refused_unread(tmp_path):
+    with (tmp_path / "data.json").open("wb") as file:
+        file.truncate(2**36)
+    (problem,) = read_file(tmp_path / "data.json").problems
+    assert "has more than 1 MB, which no config has" in str(problem)

@@ -166,7 +166,7 @@ def write_examples(
     sources: dict[str, tuple[int, str]] = {}
     forms: set[type] = set()
     num_rows = num_alike = num_whole_texts = 0
-    for batch in in_batches(_encodable(examples, encoder, notes), _characters_in, BATCH_CHARACTERS):
+    for batch in in_batches(_encodable(examples, encoder, fitting, notes), _characters_in, BATCH_CHARACTERS):
         rows, kept = [], list[Scored]()
         for example, whole in zip(batch, encoder.encode(batch), strict=True):
             if (sequences := fitting.fitted(whole, example, notes)) is None:
@@ -211,10 +211,11 @@ def write_examples(
     )
 
 
-def _encodable(examples: Iterable[Example], encoder: ExampleEncoder, notes: RowNotes) -> Iterator[Example]:
+def _encodable(examples: Iterable[Example], encoder: ExampleEncoder, fitting: Fitting, notes: RowNotes) -> Iterator[Example]:
     """Yields the examples that can be learned, and notes what the chat template leaves out of them."""
     for example in examples:
-        if _characters_in(example) > LONGEST_EXAMPLE and (encoder.unit == "token" or isinstance(example.prompt, list)):
+        is_cheap_to_cut = encoder.unit != "token" and not isinstance(example.prompt, list) and fitting.length is not None
+        if _characters_in(example) > LONGEST_EXAMPLE and not is_cheap_to_cut:
             notes.add("row", f"dropped for having more than {LONGEST_EXAMPLE:,} characters", example.place)
             continue
         lost = encoder.lost_parts(example)
@@ -263,6 +264,8 @@ def corpus_of_answers(
     )
     out = held_out_hashes(np.array(rows["group"]), validation_ratio)
     things, task = ("pairs of answers", PairTask) if pairs else ("answers", TokenTask)
+    if summary.has_conversations and not pairs:  # each may have many answers
+        things = "examples"
     if summary.num_whole_texts:
         things = "examples" if encoded.has_answers else "whole texts"
     contents = "".join(summary.sha256[name] for name in FILES)

@@ -24,7 +24,7 @@ from disttrain.core.log import logger
 from disttrain.core.versions import Format
 from disttrain.tasks.data.answers import FILES, EncodedExamples, ExampleSummary
 
-EXAMPLES = Format("examples", 5)
+EXAMPLES = Format("examples", 6)
 """The format's stamp is part of an entry's name, so each release has its own entries, and none is ever migrated. Raise the
 version whenever the same rows get other tokens or notes: commits between two releases have the same release number."""
 SUMMARY = "summary.json"

@@ -25,6 +25,7 @@ class Cells:
 
     def __init__(self, row: FileRow, notes: RowNotes) -> None:
         self.row = row
+        self._in_the_file = row
         self._notes = notes
         self._read: set[str | None] = set()
 
@@ -79,7 +80,8 @@ class Cells:
 
     def missing(self, columns: tuple[str, ...], others: str = "") -> ValueError:
         absent = next((column for column in columns if not self.has(column)), columns[0])
-        return ValueError(f"{self.row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({self.row.contents})")
+        contents = self._in_the_file.contents
+        return ValueError(f"{self.row.place} has no {absent}: each line needs {', '.join(columns)}{others} ({contents})")
 
     def note(self, outcome: str) -> None:
         self._notes.add("row", outcome, self.row.place)

@@ -86,7 +86,7 @@ def read_examples(
         if as_turns and parts and isinstance(parts[0], str) and parts[0] and cells.has(columns[0]):
             parts = _unified(cells, [turn_of("user", parts[0])], *parts[1:])
         if parts is None:
-            cells.note("dropped as empty")
+            cells.note("dropped for lack of a prompt or an answer")
         elif _is_to_be_learned(cells, parts, label):
             yield _example(cells, columns[0], parts, file.source, is_of_a_tree)
             cells.note_unread()

@@ -9,6 +9,7 @@ import csv
 import io
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from pathlib import Path
@@ -37,6 +38,10 @@ CONTENT_KEYS = {"content", "value", "parts", "tool_calls", "function_call"}
 LINK_KEYS = {"parent_id", "parent_message_id", "parent", "replies"}
 COLUMNS_OF_OBJECTS = {"prompt", "completion", "chosen", "rejected", "messages", "tools", "chat_template_kwargs"}
 """An object with only these keys is one row, although its values may look like rows."""
+JOINED_BY_QUOTES = (
+    "look like rows of their own, but a quote in the first and one in the last make them one. Put each value that has a quote "
+    'into quotes, and write its own quote as "". If they are meant as one row, save the table as CSV'
+)
 MISSING = object()
 
 
@@ -58,7 +63,7 @@ class FileRow(NamedTuple):
         return _value_at(name, self.values) is not MISSING
 
     def get(self, name: str) -> Any:
-        """Returns the value in a column, or None. A dotted name, such as ``translation.en``, reaches into an object."""
+        """Returns the value in a column, or None. A dotted name, such as ``answers.0.text``, reaches into objects and lists."""
         value = _value_at(name, self.values)
         return None if value is MISSING else value
 
@@ -98,12 +103,17 @@ def _value_at(name: str, values: dict[str, Any]) -> Any:
     value, inner_names = values[column], name.split(".")[column.count(".") + 1 :]
     if not inner_names or value is None:
         return value
+    if isinstance(value, list) and inner_names[0].isdecimal():
+        index = int(inner_names[0])
+        value = {inner_names[0]: value[index] if index < len(value) else None}
     return _value_at(".".join(inner_names), value) if isinstance(value, dict) else MISSING
 
 
 def _names_in(values: dict[str, Any]) -> Iterator[str]:
     for name, value in values.items():
-        yield from (f"{name}.{key}" for key in value) if value and isinstance(value, dict) else [name]
+        is_of_objects = isinstance(value, list) and value and isinstance(value[0], dict) and ROLE_KEYS.isdisjoint(value[0])
+        outer, inner = (f"{name}.0", value[0]) if is_of_objects else (name, value)
+        yield from (f"{outer}.{key}" for key in inner) if inner and isinstance(inner, dict) else [name]
 
 
 def is_saved(path: Path) -> bool:
@@ -276,12 +286,21 @@ def read_records(path: Path) -> Iterator[TableLine]:
         line = before + 1
         try:
             for cells in reader:
+                if delimiter == "\t" and _are_several_rows(cells):
+                    raise ValueError(f"{path}, lines {line} to {before + reader.line_num} {JOINED_BY_QUOTES}")
                 if any(cell.strip() for cell in cells):
                     yield TableLine(line, cells, content.file.tell())
                 line = before + reader.line_num + 1
         except csv.Error as error:
             fix = 'put a value that has a quote into quotes, and write its own quote as ""'
             raise ValueError(f"{path}, line {line} is not CSV ({error}): {fix}") from None
+
+
+def _are_several_rows(cells: list[str]) -> bool:
+    """Whether quotes have joined lines that are each a whole row. Many programs write a TSV without any quoting."""
+    lines = [line for line in "\t".join(cells).split("\n") if line]
+    is_indented = any(line.startswith("\t") for line in lines[1:])  # as code in one cell may be
+    return len(cells) > 1 and len(lines) > 1 and not is_indented and all(line.count("\t") == len(cells) - 1 for line in lines)
 
 
 def _delimiter(header: str, path: Path) -> str:
@@ -294,7 +313,7 @@ def _table_rows(path: Path) -> Iterator[FileRow]:
     records = read_records(path)
     header = next(records, TableLine(1, [], 0))
     names = [cell.strip() for cell in header.cells]
-    if twice := [name for name in names if name and names.count(name) > 1]:
+    if twice := [name for name, count in Counter(names).items() if name and count > 1]:
         raise ValueError(f"{path}, line {header.line} must name each column once, and has {twice[0][:40]!r} twice")
     while names and not names[-1]:  # spreadsheets add empty columns
         names.pop()

@@ -237,14 +237,14 @@ def test_rows_that_are_empty_or_too_long_are_dropped_and_counted(build):
     said = corpus.description.replace(corpus.description.partition(":")[0], "F")
     assert said == (
         "F: 3 answers to train on, 1 to validate on; as bytes; the loss is on the answers only; "
-        "3 rows are dropped as empty (the first is F, line 4); "
+        "3 rows are dropped for lack of a prompt or an answer (the first is F, line 4); "
         "1 row is dropped, as the prompt leaves no room in data.sequence_length=8 (F, line 7); "
         "1 answer is cut to fit into data.sequence_length=8 (F, line 8)"
     )
     dropped = build(good + long, tokenizer="bytes", sequence_length=8, too_long="drop")
     assert "1 row is dropped as too long for data.sequence_length=8" in dropped.description
     assert dropped.fingerprint == build(good, tokenizer="bytes", sequence_length=8).fingerprint
-    with pytest.raises(ValueError, match=r"found 0; 3 rows are dropped as empty .* leaves no room in data.sequence_length=8"):
+    with pytest.raises(ValueError, match=r"found 0; 3 rows are dropped for lack .* leaves no room in data.sequence_length=8"):
         build(empty + long[:1], tokenizer="bytes", sequence_length=8)
 
 
@@ -382,3 +382,16 @@ def test_without_transformers_texts_are_encoded_and_conversations_name_the_extra
     assert build(texts).fingerprint == expected
     with pytest.raises(ValueError, match=r"^a chat template.* needs the packages of the extra `hf`"):
         build(rows(turns))
+
+
+def test_a_row_past_the_limit_does_not_set_the_length_of_bytes(build, monkeypatch):
+    monkeypatch.setattr("disttrain.tasks.data.answers.LONGEST_EXAMPLE", 500)
+    good = [{"prompt": f"{number}+1=", "completion": "so"} for number in range(9)]
+    corpus = build([*good, {"prompt": "a", "completion": "b" * 1000}], tokenizer="bytes", sequence_length=None)
+    assert "1 row is dropped for having more than 500 characters" in corpus.description
+    assert corpus.task.sequence_length == 128
+
+
+def test_conversations_are_not_counted_as_answers(build):
+    talks = [{"messages": [user(f"{number}?"), assistant("a"), user("And?"), assistant("b")]} for number in range(9)]
+    assert " examples to train on" in build(talks).description

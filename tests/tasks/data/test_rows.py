@@ -157,6 +157,22 @@ def test_a_dotted_name_reaches_into_an_object():
     assert found == [(True, 1), (True, 2), (True, 3), (True, None), (False, None)]
 
 
+def test_a_number_in_a_dotted_name_indexes_a_list():
+    values = [{"a": [{"b": 1}, {"b": 2}]}, {"a": [{"b": 1}]}, {"a": {"1": {"b": 3}}}, {"a": "text"}]
+    Path("a.jsonl").write_text("\n".join(map(json.dumps, values)))
+    found = list(read_rows(Path("a.jsonl")))
+    assert [(row.has("a.1.b"), row.get("a.1.b")) for row in found] == [(True, 2), (True, None), (True, 3), (False, None)]
+    assert found[0].contents == "it has a.0.b"
+
+
+def test_quotes_never_join_the_rows_of_a_tsv():
+    speech = 'prompt\tcompletion\nHi\tHallo\n"We came.\tWir kamen.\nWe saw.\tWir sahen.\nWe left."\tWir gingen.\n'
+    with pytest.raises(ValueError, match=r"a\.tsv, lines 3 to 5 look like rows of their own"):
+        read("a.tsv", speech)
+    cells = [{"prompt": "Code?", "completion": "def f():\n\treturn 1"}, {"prompt": "Two\nlines", "completion": "a\tb"}]
+    assert read("a.tsv", table("\t", cells)) == cells
+
+
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
 def test_translations_are_examples_and_text(name):
     values = [{"id": 7, "translation": {"en": "Low tide at noon today", "de": "Ebbe"}}]

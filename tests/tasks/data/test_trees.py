@@ -109,7 +109,7 @@ def test_the_columns_of_the_first_message_hold_for_its_tree(build, chat_tokenize
         ({"deleted": True}, "4 messages are dropped, as deleted is true"),
         ({"review_result": False}, "4 messages are dropped, as review_result is false"),
         ({"parent_id": "elsewhere"}, "4 messages are dropped, as a parent_id in the conversation is the message_id of no row"),
-        ({"text": " "}, "3 rows are dropped as empty"),
+        ({"text": " "}, "3 rows are dropped for lack of a prompt or an answer"),
     ],
 )
 def test_a_message_that_is_dropped_takes_its_replies_along(build, change, said):
