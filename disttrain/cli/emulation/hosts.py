@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import torch
 
 from disttrain.core.formatting import counted
+from disttrain.worlds.process.rank_info import TRUE_LOCAL_RANK
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -40,7 +41,7 @@ class ImitatedHosts:
     def host_of(self, rank: int) -> int:
         return rank // self.size
 
-    def variables(self, rank: int, interface: str, is_a_script: bool = True) -> dict[str, str]:
+    def variables(self, rank: int, interface: str) -> dict[str, str]:
         """Returns the variables that place a worker on its host, which reaches the others by ``interface``.
 
         A script takes its local rank for the number of its GPU. So where GPUs are shared, that is 0, as it is under torchrun's
@@ -48,7 +49,7 @@ class ImitatedHosts:
         """
         host, local_rank = divmod(rank, self.size)
         variables = {
-            "LOCAL_RANK": "0" if self.share_gpus and is_a_script else str(local_rank),
+            "LOCAL_RANK": "0" if self.share_gpus else str(local_rank),
             "LOCAL_WORLD_SIZE": str(self.size),
             "GROUP_RANK": str(host),
             "GROUP_WORLD_SIZE": str(self.count),
@@ -59,6 +60,7 @@ class ImitatedHosts:
             "NCCL_MNNVL_ENABLE": "0",  # and so would NVLink between hosts
         }
         if self.share_gpus:
+            variables[TRUE_LOCAL_RANK] = str(local_rank)
             variables[VISIBLE] = self.gpus[rank * len(self.gpus) // self.workers]
         elif self.gpus:
             variables[VISIBLE] = ",".join(self.gpus[host * self.size : (host + 1) * self.size])

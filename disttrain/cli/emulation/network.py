@@ -192,7 +192,7 @@ class Network:
 
     def start(self, command: Sequence[str], folder: Path, hosts: ImitatedHosts, restarts: int = 0) -> Processes:
         self._store = serve_store(one_host=False)  # for the rendezvous, at the bridge; must live as long as the workers
-        placing = functools.partial(hosts.variables, interface=INTERFACE, is_a_script=command[0].endswith(".py"))
+        placing = functools.partial(hosts.variables, interface=INTERFACE)
 
         def inside(rank: int, python: Sequence[str]) -> list[str]:
             return self.inside(hosts.host_of(rank), python)

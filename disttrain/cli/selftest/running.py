@@ -48,7 +48,8 @@ def result_of(name: str, device: str, table: str = DOCTORS_CHECKS, last_lines: i
     command = [sys.executable, "-m", "disttrain.cli.selftest", table, name, device]
     if check.command is not None:
         command = [sys.executable, "-m", "disttrain", "attach", *check.command, *command]
-    hosts = ImitatedHosts(check.workers, check.hosts, visible_gpus() if device == "cuda" else ())
+    gpus = visible_gpus() if device == "cuda" else ("",)  # workers on CPUs get the variables of those that share a GPU
+    hosts = ImitatedHosts(check.workers, check.hosts, gpus)
     start = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:
         folder = Path(temporary)

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from disttrain.core.log import logger
 from disttrain.worlds.consoles import is_a_ray_worker
+from disttrain.worlds.process.rank_info import TRUE_LOCAL_RANK
 from disttrain.worlds.torch_world import TorchWorld
 
 SEVERAL_CONTAINERS = (
@@ -31,7 +32,7 @@ ONLY_NAMES = (
 
 def launchers_local_rank() -> int | None:
     """Returns this process's number among those that one agent of its launcher has started; None if no agent has said so."""
-    given = os.environ.get("LOCAL_RANK", "")
+    given = os.environ.get(TRUE_LOCAL_RANK) or os.environ.get("LOCAL_RANK", "")
     has_an_agent = "LOCAL_WORLD_SIZE" in os.environ or "CROSS_RANK" in os.environ  # torchrun's, or DeepSpeed's
     return int(given) if given.isdecimal() and has_an_agent and not is_a_ray_worker() else None
 
@@ -43,8 +44,6 @@ def ranks_by_the_launcher() -> frozenset[int]:
     if local_rank is None or not size.isdecimal() or int(size) >= dist.get_world_size():
         return frozenset()
     first = dist.get_rank() - local_rank
-    if local_rank == 0 and int(os.environ.get("GROUP_WORLD_SIZE", "0")) * int(size) == dist.get_world_size():
-        first = int(os.environ["GROUP_RANK"]) * int(size)  # the local rank may be a virtual one
     return frozenset(range(first, first + int(size)))
 
 

@@ -23,6 +23,8 @@ OTHERS = {  # variables with the number of processes, set by launchers whose ran
 }
 SCRIPTS_FOLDER = "DISTTRAIN_FOLDER"
 """Names the run folder that the launcher has made, for a user's script whose config names none."""
+TRUE_LOCAL_RANK = "DISTTRAIN_LOCAL_RANK"
+"""Has the local rank of an emulated host's worker. If it shares a GPU, its ``LOCAL_RANK`` is the number of that GPU."""
 # disttrain's launcher passes the fields of RankInfo that torchrun lacks in these variables.
 MEETING_POINT = "DISTTRAIN_MEETING_POINT"
 PROCESSES = "DISTTRAIN_PROCESSES"
@@ -94,7 +96,7 @@ class RankInfo:
         info = cls(
             rank=_integer(environment, "RANK"),
             world_size=_integer(environment, "WORLD_SIZE"),
-            local_rank=_integer(environment, "LOCAL_RANK", "0"),
+            local_rank=_integer(environment, TRUE_LOCAL_RANK if TRUE_LOCAL_RANK in environment else "LOCAL_RANK", "0"),
             local_world_size=_integer(environment, "LOCAL_WORLD_SIZE", "1"),
             launcher="kubernetes" if in_a_pod else "torchrun",
             restarts=_integer(environment, "TORCHELASTIC_RESTART_COUNT", "0"),

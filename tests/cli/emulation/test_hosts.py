@@ -5,11 +5,12 @@ import torch
 
 from disttrain.cli.emulation.gpu_memory import GpuMemory
 from disttrain.cli.emulation.hosts import ImitatedHosts, visible_gpus
+from disttrain.worlds.process.rank_info import RankInfo
 from tests.waiting import wait_until
 
 
-def told(hosts, name, **options):
-    return [hosts.variables(rank, "eth0", **options).get(name) for rank in range(hosts.workers)]
+def told(hosts, name):
+    return [hosts.variables(rank, "eth0").get(name) for rank in range(hosts.workers)]
 
 
 def test_with_enough_gpus_each_host_sees_its_own_and_nccl_connects_them_directly():
@@ -26,7 +27,8 @@ def test_with_fewer_each_worker_is_a_machine_to_nccl_and_a_script_finds_its_gpu_
     assert told(hosts, "CUDA_VISIBLE_DEVICES") == list(seen)
     assert len(set(told(hosts, "NCCL_HOSTID"))) == 4
     assert told(hosts, "LOCAL_RANK") == list("0000")
-    assert told(hosts, "LOCAL_RANK", is_a_script=False) == list("0101")
+    launchers = (RankInfo(rank, 4).variables("here", 1) | hosts.variables(rank, "eth0") for rank in range(4))
+    assert [RankInfo.from_environment(each).local_rank for each in launchers] == [0, 1, 0, 1]
 
 
 def test_without_gpus_nothing_is_shared():
