@@ -2,20 +2,23 @@
 
 import json
 import os
+from contextlib import ExitStack
 from importlib import import_module
+from unittest.mock import patch
 
 import pytest
 import torch
 
 import disttrain.cli.doctor
 from disttrain.cli import main
-from disttrain.cli.selftest import problem, report
+from disttrain.cli.selftest import layouts, problem, report
 from disttrain.cli.selftest.checks import CHECKS, Check
 from disttrain.worlds.process.rank_info import RankInfo
 from disttrain.worlds.process.start import own_gpu
 from tests.fake_cuda import CUDA, FakeCuda
 from tests.fake_machine import machine
 from tests.fake_nccl import gpus_with_nccl
+from tests.programs.unedited.attached import under_attach
 
 A100, T4 = (8, 0), (7, 5)
 
@@ -70,6 +73,26 @@ def test_the_sharded_check_binds_its_gpu_and_notices_a_copy_of_the_model(launche
     said, connected = launched(processes, sharded_on_fake_gpus, frees_copies)[0]
     assert said.startswith(words)
     assert connected == [CUDA]
+
+
+def a_full_shard_on_fake_gpus(needs_kernels):
+    """The other layouts need torch's own reducer or its engine of autograd, which cannot reach a fake GPU."""
+    with under_attach(host_size=1), gpus_with_nccl() as gpu, ExitStack() as patches:
+        if not needs_kernels:
+            patches.enter_context(patch.object(layouts, "_require_kernels"))
+        try:
+            said = layouts.under_the_command("quantized", ["full"], CUDA)
+        except problem.Mismatch as mismatch:
+            said = str(mismatch)
+    return said, any(tensor.startswith("torch.uint8") for each in gpu.messages for tensor in each.tensors)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("needs_kernels", "words"), [(False, "gradient off by"), (True, "in place of the fused kernels")])
+def test_the_command_is_checked_on_fake_gpus_which_have_no_kernels(launched, needs_kernels, words):
+    said, has_sent_codes = launched(2, a_full_shard_on_fake_gpus, needs_kernels)[0]
+    assert words in said
+    assert has_sent_codes
 
 
 def test_a_wrong_loss_fails():
