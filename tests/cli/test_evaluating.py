@@ -60,7 +60,7 @@ def test_a_run_and_its_base_have_the_losses_that_transformers_gives(base, other,
     assert said["base"]["loss"] == loss_in_transformers(base)
     assert said["trained"]["loss"] == loss_in_transformers(run / "transformers") != said["base"]["loss"]
     assert (said["samples"], said["unit"]) == (11, "token")
-    assert "11 answers" in said["data"]
+    assert "11 examples" in said["data"]
     assert "to train on" not in said["data"]
     assert evaluate(str(run / "transformers"), other) == {"model": pytest.approx(said["trained"], rel=1e-5)}
     assert command("evaluate", run, "launch.device=cpu") == 0
